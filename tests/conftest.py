@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import sys
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -49,3 +51,16 @@ def quick_starts() -> Iterator[None]:
         patch.setenv("SSL_CERT_FILE", os.devnull)
         patch.setenv("SSL_CERT_DIR", os.devnull)
         yield
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
+    """Without what libraries log in threads that earlier tests have left behind: which test would
+    hear that is chance."""
+    earlier = set(threading.enumerate()) - {threading.current_thread()}
+
+    def is_of_this_test(record: logging.LogRecord) -> bool:
+        return record.name.startswith("quorate") or threading.current_thread() not in earlier
+
+    with caplog.filtering(is_of_this_test):
+        yield caplog
