@@ -147,6 +147,12 @@ class Runner(JobTasks):
         kind = Kind(
             like.name, like.queue, like.timeout_ms, like.max_retries, executor, self, has_references
         )
+        if len(job_ids) == 1 and last > newest:  # it comes alone, and has never been here
+            key, failed = (last, attempts[0]), failures[0] if failures else 0
+            run = Running(key, kind, payloads[0] or b"", failed, stop_at, checkpoint, has_steps)
+            self._running[key] = run
+            self._run_alone(run) if executor.waits else self._queue.append(run)
+            return
         if len(job_ids) > 1 and self._is_burst(kind, job_ids, attempts, newest):
             burst = Burst(kind, job_ids, attempts, payloads, failures, stop_at)
             self._bursts.append(burst)
