@@ -41,6 +41,8 @@ def said(outbox: ReportQueue) -> tuple[dict[int, Any], int]:
     results, credit = {}, 0
     for frame in map(unpack, outbox.frames()):
         kind, *parts, more = frame
+        if kind == "log":  # live lines; results have them, too
+            continue
         credit += more
         if kind == "completed":
             _, job_ids, attempts, outputs, logs = parts
