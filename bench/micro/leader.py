@@ -144,16 +144,22 @@ class Leader:
 
     async def submit_keyed(self, jobs: int) -> None:
         for start in range(0, jobs, replay.BATCH):
-            group = JobGroup(replay.SPEC, [replay.PAYLOAD] * replay.BATCH)
-            keyed = KeyColumns(("customer",), [[f"c{start + n}" for n in range(replay.BATCH)]])
+            count = min(replay.BATCH, jobs - start)
+            group = JobGroup(replay.SPEC, [replay.PAYLOAD] * count)
+            keyed = KeyColumns(("customer",), [[f"c{start + n}" for n in range(count)]])
             self.proposer.propose_together([(SubmitJobs([group]), None), (keyed, None)])
             await self.proposer.propose(SubmitJobs([]))
 
     async def run_all(self, jobs: int) -> None:
         """To their end."""
         await self.assign_all(jobs)
-        for batch in replay.ids(jobs):
-            await self.registry.complete(self.worker_id, batch, [1] * len(batch), None, None)
+        await self.complete_all(jobs)
+
+    async def complete_all(self, jobs: int) -> None:
+        for first in range(1, jobs + 1, replay.BATCH):
+            ids = [*range(first, min(first + replay.BATCH, jobs + 1))]
+            await self.registry.complete(self.worker_id, ids, [1] * len(ids), None, None)
+        assert self.raft.state.totals.completed == jobs
 
     async def assign_all(self, jobs: int) -> None:
         self.registry.grant(self.worker_id, jobs)
@@ -201,12 +207,7 @@ async def _assign_limited(leader: Leader, jobs: int) -> Callable[[], Coroutine[A
 async def _complete(leader: Leader, jobs: int) -> Callable[[], Coroutine[Any, Any, None]]:
     await leader.submit_all(jobs)
     await leader.assign_all(jobs)
-
-    async def complete() -> None:
-        for batch in replay.ids(jobs):
-            await leader.registry.complete(leader.worker_id, batch, [1] * len(batch), None, None)
-
-    return complete
+    return lambda: leader.complete_all(jobs)
 
 
 async def _keyed(leader: Leader, jobs: int) -> Callable[[], Coroutine[Any, Any, None]]:

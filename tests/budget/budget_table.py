@@ -80,7 +80,7 @@ SAVED = {
 # Executed bytecode instructions of the steps of `bench.micro`, per operation. A comprehension that
 # reads an attribute counts where `map` with an `attrgetter` does not, but takes half as long.
 STEPS = {
-    "client: submit many of a task, 1,000 at a time": about(48.5),
+    "client: submit many of a task, 1,000 at a time": about(42.3),
     "client: submit many by name, 1,000 at a time": about(111.4),
     "edge: group it by what jobs have in common": about(12.6),
     "edge: read and group one that says that once": about(0.9),
@@ -101,12 +101,12 @@ STEPS = {
     "timers: advance ten seconds, in steps of 10 ms": about(271.7),
     "derived: ready queues, taken from by the leader": about(0.9, 0.3),
     "derived: ready queues, trimmed at a follower": about(0.4, 0.3),
-    "derived: metrics, assigned and completed": about(9.3),
+    "derived: metrics, assigned and completed": about(0.4, 0.5),
     "disk: journal, entry of 200 B, one write for 100": about(106.6),
     "disk: journal, entry of 200 B, each written": about(316.5),
     "disk: journal, entry of 102 kB, each written": about(316.5),
-    "disk: history, 1,000 finished jobs at a time": about(105.5),
-    "disk: history, summed up": about(9.0),
+    "disk: history, 1,000 finished jobs at a time": about(17.6),
+    "disk: history, summed up": about(5.5),
     "wire: append with an entry of 200 B, encoded": about(192.1),
     "wire: append with an entry of 200 B, decoded": about(245.2),
     "wire: append with an entry of 102 kB, encoded": about(192.1),
@@ -116,11 +116,11 @@ STEPS = {
     "leader: assign: chosen, proposed, applied, framed": about(9.4),
     "leader: the same, of a queue with limits": about(11.6),
     "leader: complete, proposed and applied, 1,000 at a time": about(6.3),
-    "leader: assign and complete, each with a key of its own": about(775.6),
-    "leader: the same, with a limit of one for each key": about(861.0),
+    "leader: assign and complete, each with a key of its own": about(372.8),
+    "leader: the same, with a limit of one for each key": about(440.6),
     "leader: submit and assign, 10 at a time": about(938.5),
     "leader: submit and assign, one at a time": about(7062.8, 0.03),
-    "worker: run a no-op, 1,000 at a time": about(334.6),
+    "worker: run a no-op, 1,000 at a time": about(85.8),
     "worker: run a no-op, one at a time": about(1169.1),
     "worker: save a step, of 100 functions side by side": about(1192.2),
 }
@@ -128,8 +128,8 @@ STEPS = {
 # Of one replica: the state, ready queues and metrics.
 MEMORY = {
     "bytes per pending job": about(100.9),
-    "bytes per running job": about(332.7),
+    "bytes per running job": about(101.3),
     "blocks per pending job": Budget(0.01, 0.05),
-    "blocks more per running job": about(2.99),
+    "blocks more per running job": Budget(0.01, 0.05),
     "blocks left per finished job": Budget(0, 0.05),
 }

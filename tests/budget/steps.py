@@ -8,6 +8,7 @@ event loop do not count: how many there are depends on the moment.
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -47,12 +48,16 @@ class Steps:
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
-        before = sys.gettrace()
+        """The collector rests meanwhile: it would run the finalizers of what others have left."""
+        before, collects = sys.gettrace(), gc.isenabled()
+        gc.disable()
         sys.settrace(self._enter)
         try:
             yield
         finally:
             sys.settrace(before)
+            if collects:
+                gc.enable()
 
     def _enter(self, frame: FrameType, event: str, argument: Any) -> Any:
         if frame.f_globals.get("__name__") in LOOP:

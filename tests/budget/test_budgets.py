@@ -4,7 +4,7 @@ import asyncio
 import gc
 import sys
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -99,6 +99,13 @@ PARTS = (
 )  # fmt: skip
 
 
+def counted(work: Callable[[], object]) -> Steps:
+    taken = Steps()
+    with taken.counting():
+        work()
+    return taken
+
+
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @pytest.mark.parametrize("part", PARTS)
 def test_a_step_takes_no_more_instructions_than_its_budget(
@@ -110,9 +117,8 @@ def test_a_step_takes_no_more_instructions_than_its_budget(
     for _, step in micro_steps((part,), ROUND_JOBS, tmp_path):
         if step.waits:
             continue
-        work, taken = step.prepare(), Steps()
-        with taken.counting():
-            work()
+        # What is loaded or worked out only once would count or not by the order of the tests.
+        taken = min((counted(step.prepare()) for _ in range(2)), key=lambda each: each.total)
         name = f"{part}: {step.name}"
         measured[name], where[name] = taken.total / step.count, taken.dearest()
         print(f'    "{name}": about({measured[name]:.1f}),')
