@@ -56,7 +56,7 @@ def take_notes(
     jobs = cast(Sequence[JobRequest], requests)
     if not are_plain(requests) or "metadata" not in jobs[0].__struct_fields__:
         return keys
-    if any(job.keys for job in jobs):
+    if any(job.keys is not None for job in jobs):  # also empty ones make a job unlike the others
         return keys
     if any(map(_SPLIT.search, {*chain.from_iterable([job.metadata or () for job in jobs])})):
         for at, each in keys.items():

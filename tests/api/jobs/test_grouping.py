@@ -17,7 +17,7 @@ from cluster.api.jobs.many import alike
 from cluster.api.jobs.many.alike import Grouped
 from cluster.api.jobs.many.batch import accepted
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.api.jobs.notes import Noted
+from cluster.api.jobs.notes import Noted, text_of
 from cluster.api.jobs.placement import job_keys_of
 from cluster.machine.base.steps import at_once
 from cluster.machine.jobs.keys.table import KeySet
@@ -32,7 +32,7 @@ FIELDS: dict[str, list[Any]] = {
     "priority": [5, 1],
     "tags": [["a"]],
     "unique_key": ["u1"],
-    "keys": [{"customer": "c1"}],
+    "keys": [{"customer": "c1"}, {}],
     "description": ["why"],
     "metadata": [{"order": "1"}, {}, {"a:b": "1"}],
     "delay_seconds": [5],
@@ -120,6 +120,17 @@ def test_what_stands_beside_a_job_is_the_same_alone_and_among_others() -> None:
             assert (at in together.errors) == (0 in alone.errors)
             if at not in together.errors:
                 assert beside(together, at) == beside(alone, 0)
+
+
+@pytest.mark.parametrize("count", [1, 12])
+@pytest.mark.parametrize("keys", [None, {}, {"customer": "c1"}])
+def test_notes_are_kept_whatever_is_said_of_keys(keys: dict[str, str] | None, count: int) -> None:
+    job = {"name": "mail", "keys": keys, "description": "why", "metadata": {"order": "1"}}
+    apart, alike = [job | {"payload": 1}] * count, {"like": job, "payloads": [1] * count}
+    for sent in (apart, alike):
+        found = grouped(json.dumps(sent, separators=(",", ":")).encode())
+        notes = [beside(found, at)[1] for at in found.accepted]
+        assert notes == [text_of("why", {"order": "1"})] * count
 
 
 @pytest.mark.parametrize("first", [1, 990, 1_000, 65_999, 999_999, 123_456_789])
