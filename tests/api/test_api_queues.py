@@ -70,6 +70,38 @@ async def test_a_bounded_queue_refuses_what_is_too_much(api: Api) -> None:
     await api.submit()
 
 
+@pytest.mark.parametrize(
+    ("path", "body", "jobs"),
+    [
+        ("/v1/jobs", {"name": "t"}, 1),
+        ("/v1/jobs", {"name": "t", "keys": {"customer": "c1"}}, 1),
+        ("/v1/jobs/batch", [{"name": "t", "payload": 1}] * 3, 3),
+        ("/v1/workflows", {"name": "w", "steps": [{"id": "a", "name": "t"}]}, 1),
+        ("/v1/schedules/s/trigger", {}, 1),
+    ],
+)
+async def test_requests_at_the_same_time_do_not_exceed_the_bound_of_a_queue(
+    api: Api, path: str, body: object, jobs: int
+) -> None:
+    schedule = {"name": "t", "schedule": "0 0 1 1 *"}
+    assert (await api("PUT", "/v1/schedules/s", schedule)).status == 201
+    await api("PATCH", "/v1/queues/default", {"jobs_max": 7})
+    answers = await asyncio.gather(*[api("POST", path, body) for _ in range(20)])
+    refused = [answer.code for answer in answers if answer.status != 201]
+    assert refused == ["queue_full"] * (20 - 7 // jobs)
+    assert (await api.get("/v1/queues/default"))["ready"] == 7 // jobs * jobs
+
+
+async def test_jobs_for_other_queues_are_taken_when_others_have_filled_one_meanwhile(
+    api: Api,
+) -> None:
+    for queue in "ab":
+        await api("PATCH", f"/v1/queues/{queue}", {"jobs_max": 3})
+    batches = [[{"name": "t", "queue": each} for each in order] for order in ("abc", "cba")] * 10
+    await asyncio.gather(*[api("POST", "/v1/jobs/batch", batch) for batch in batches])
+    assert [(await api.get(f"/v1/queues/{queue}"))["ready"] for queue in "abc"] == [3, 3, 20]
+
+
 async def test_a_limited_queue_or_name_runs_so_many_at_a_time(api: Api) -> None:
     worker = await api.worker(slots=9, queues=("*",), tasks=("t", "u"))
     limited = await api("PATCH", "/v1/queues/default", {"concurrency": 2, "rate": "2/2m"})

@@ -43,7 +43,7 @@ def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) 
 
 
 class JobsQuota(NamedTuple):
-    """How many jobs a tenant may have pending, for `count` that are about to be."""
+    """How many jobs a tenant or a queue may have pending, for `count` that are about to be."""
 
     name: str
     jobs: int

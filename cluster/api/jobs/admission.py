@@ -3,11 +3,15 @@ be it one job, a batch or a run of a schedule."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 from cluster.actors.services import Services
+from cluster.api.access.principals import WHO
 from cluster.api.access.queues import queue_problem
 from cluster.api.access.tenants import shown
+from cluster.api.access.usage import JobsQuota, jobs_quota
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.base.steps import Steps, at_once
@@ -46,6 +50,36 @@ def admit(services: Services, wanted: Mapping[str, int]) -> None:
         raise problem
 
 
+def quotas_of(services: Services, wanted: Mapping[str, int], jobs: int) -> list[JobsQuota]:
+    """The bounds that hold also for requests which come at the same time: those that people have
+    set for queues, and that of the tenant, for all of its `jobs`. They are in one order for
+    everybody, so that no two wait for each other."""
+    own = jobs_quota(services, jobs) if WHO.get().tenant else None
+    quotas = [] if own is None else [own]
+    controls = services.raft.state.tables.controls.queues
+    for queue in sorted(controls.keys() & wanted.keys()) if controls else ():
+        if bound := controls[queue].jobs_max:
+            room = partial(_room, services, queue, wanted[queue], bound)
+            quotas.append(JobsQuota(f"queue {queue}", wanted[queue], room))
+    return quotas
+
+
+@asynccontextmanager
+async def room_in(services: Services, quotas: Iterable[JobsQuota]) -> AsyncIterator[None]:
+    """For who is about to make jobs wait. Raises ProblemError if there is no room for them."""
+    async with AsyncExitStack() as rooms:
+        for quota in quotas:
+            await rooms.enter_async_context(services.under_way.booked(*quota))
+        yield
+
+
+def _room(services: Services, queue: str, count: int, maximum: int) -> int:
+    pending = views.pending_in_queue(services.raft.state, queue)
+    if pending + count > maximum:
+        raise _full(queue, pending, count, maximum)
+    return maximum - pending
+
+
 def _problem(services: Services, queue: str, count: int) -> ProblemError | None:
     """The key is for other queues, there is no memory, or the queue is full."""
     if (problem := queue_problem(queue)) is not None:
@@ -62,8 +96,10 @@ def _problem(services: Services, queue: str, count: int) -> ProblemError | None:
         maximum = min(maximum, services.vitals.queue_jobs_max)
     bound = views.control(state, "queue", queue).jobs_max
     maximum = min(maximum, bound) if bound else maximum
-    if pending + count <= maximum:
-        return None
+    return None if pending + count <= maximum else _full(queue, pending, count, maximum)
+
+
+def _full(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
     return ProblemError(
         "queue_full",
         f"queue {queue!r} has {pending} pending jobs; with {count} more it would exceed its "

@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from functools import partial
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 
 from cluster.actors.proposals.submissions import may_gather
 from cluster.actors.services import Services
-from cluster.api.access.principals import WHO
 from cluster.api.access.queues import request_key_of
-from cluster.api.access.usage import jobs_quota
 from cluster.api.errors import ProblemError
 from cluster.api.http.plain import LONE, Head
-from cluster.api.jobs.admission import admit, wanted_by
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.intake import decode_job, group_alone, group_jobs
 from cluster.api.jobs.keys import Said, note_jobs, require_notes
 from cluster.api.jobs.many.batch_body import decode_batch
@@ -92,17 +90,16 @@ def submit_few(services: Services, few: FewJobs) -> Submitting:
     was done."""
     wanted = wanted_by(few.groups)
     admit(services, wanted)
-    quota = jobs_quota(services, sum(wanted.values())) if WHO.get().tenant else None
-    if quota is None:
+    quotas = quotas_of(services, wanted, sum(wanted.values()))
+    if not quotas:
         return _propose(services, few)
-    if not services.under_way.book(*quota):
-        raise ProblemError("quota_exceeded", "others have to end first")  # which is waited for
-    end = partial(services.under_way.end, quota.name, quota.jobs)
-    try:
+    with ExitStack() as booked:
+        for quota in quotas:
+            if not services.under_way.book(*quota):  # which the ordinary server waits for
+                raise ProblemError("quota_exceeded", "others have to end first")
+            booked.callback(services.under_way.end, quota.name, quota.jobs)
         future = _propose(services, few)
-    except BaseException:
-        end()
-        raise
+        end = booked.pop_all().close
     future.add_done_callback(lambda _: end())
     return future
 

@@ -18,9 +18,8 @@ from cluster.actors.slices import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import apart, request_key_of
 from cluster.api.access.tenants import own
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, refusal
-from cluster.api.jobs.admission import admit, wanted_by
+from cluster.api.jobs.admission import admit, quotas_of, room_in, wanted_by
 from cluster.api.jobs.keys import Said, beside_jobs
 from cluster.api.jobs.links import submit_linked
 from cluster.api.jobs.unique_keys import give_to_tasks
@@ -188,10 +187,12 @@ async def submit_admitted(
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
     """Create the jobs of all groups in one command, which others may share where they are few."""
-    if not WHO.get().queues:
+    wanted = wanted_by(groups)
+    quotas = quotas_of(services, wanted, sum(wanted.values()))
+    if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
-        async with room_for_jobs(services, sum(len(group.payloads) for group in groups)):
+        async with room_in(services, quotas):
             return await _create(services, [*map(apart, groups)], key, keys, steps)
     except ProblemError as problem:
         if (answered := await recall_full(services, key, problem)) is None:

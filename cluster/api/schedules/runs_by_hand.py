@@ -10,9 +10,8 @@ from cluster.actors.services import Services
 from cluster.api.access.queues import require_queue
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.admission import admit
+from cluster.api.jobs.admission import admit, quotas_of, room_in
 from cluster.api.jobs.intake import ms, payload_of, priority_of
 from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.submission import propose
@@ -47,10 +46,11 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     schedule_id = call.path("schedule_id")
     version = version_asked(call.services, call.request, schedule_id)
     schedule, changes = find(call.services, schedule_id), _changes(call.body, call.services)
-    admit(call.services, {changes.queue or schedule.spec.queue: 1})
+    wanted = {changes.queue or schedule.spec.queue: 1}
+    admit(call.services, wanted)
     waiting_before = waiting(schedule)
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
-    async with room_for_jobs(call.services, 1):
+    async with room_in(call.services, quotas_of(call.services, wanted, 1)):
         result = await propose(call.services, command)
     assert isinstance(result, Fired)
     if result.job_id:

@@ -182,6 +182,20 @@ async def test_the_quota_of_a_tenant_holds_on_every_way(doors: Doors) -> None:
     assert not doors.leader.node.services.under_way._counts
 
 
+async def test_the_bound_of_a_queue_holds_for_fast_connections_at_the_same_time(
+    doors: Doors,
+) -> None:
+    clients = [await doors.leader.connect() for _ in range(9)]
+    operator = await doors.leader.connect()
+    operator.send(post(b'{"jobs_max":4}', path="/v1/queues/default").replace(b"POST", b"PATCH"))
+    assert (await operator.answer())[0] == 200
+    for client in clients:
+        client.send(post(b"[%b,%b]" % (JOB, JOB), path=BATCH))
+    assert sorted([(await client.answer())[0] for client in clients]) == [201] * 2 + [429] * 7
+    assert doors.leader.acceptor.submitted_total == 2
+    assert not doors.leader.node.services.under_way._counts
+
+
 async def test_a_repeated_batch_is_counted_once_on_every_way(
     doors: Doors, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,11 +98,19 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
         if key.is_counted:
             answer.headers[KEY_NUMBER.name] = key.key.rpartition(".")[2]
         return answer
-    if grouped.groups:
+    while grouped.groups:
         keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
-        with _by_place(grouped, pointer):
-            result = await submit_admitted(services, grouped.groups, key, keys)
-        warnings = _unmet(services, result, keys)
+        try:
+            with _by_place(grouped, pointer):
+                result = await submit_admitted(services, grouped.groups, key, keys)
+        except ProblemError as problem:
+            if problem.code != "queue_full":
+                raise
+            # Others have filled a queue meanwhile, which is no matter of the jobs for the rest.
+            full += await slices.run(_refuse_overflow(services, grouped))
+        else:
+            warnings = _unmet(services, result, keys)
+            break
     else:
         answered = await recall(services, key)
         if answered is None and full and len(full) == len(items):
