@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from machine_replicas import dump
 
@@ -9,9 +10,10 @@ from cluster.machine import apply, invariants, snapshot, views
 from cluster.machine import commands as c
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.measures import MeasureJobs
-from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
+from cluster.machine.levels import BILLS, HIGHEST_LEVEL, HOLDS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.rates import Spent, Use, rate_of
 from quorate.wire.parsing.prices import micros_of, price_text
 
@@ -71,6 +73,24 @@ def test_a_dead_letter_pays_for_its_second_life_alone() -> None:
     assert first.spent is not None and second.spent is not None
     assert first.spent.paid == first.spent.wasted == second.spent.paid
     assert not second.spent.wasted
+
+
+@pytest.mark.parametrize("level", [BILLS - 1, BILLS])
+@pytest.mark.parametrize("deed", [c.RetryJobs, c.PurgeDead])
+def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
+    deed: type[c.RetryJobs | c.PurgeDead], level: int
+) -> None:
+    fail = c.FailJobs(1, [c.JobFailure(1, 1, "E", "no", 0)])
+    state, (first,) = tell(begun(PRICED, level), 1 + HOUR_MS, fail, BeginUndo("oops"))
+    (undo_id,) = state.tables.undo_log.entries
+    state, _ = tell(state, 2 + HOUR_MS, deed([1], undo_id=undo_id))
+    assert not state.tables.spending
+    (page,) = state.tables.undo_log.open_pages(undo_id)
+    assert len(msgspec.msgpack.decode(page.data)) == (10 if level >= BILLS else 9)
+    state, _ = tell(state, 3 + HOUR_MS, Undo(undo_id, 0))
+    view = views.job(state, 1)
+    assert view is not None and 1 in state.tables.dead
+    assert view.spent == (first.spent if level >= BILLS else None)
 
 
 def test_what_attempts_used_is_told_with_the_end_of_their_job() -> None:

@@ -13,6 +13,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
+from cluster.machine.base.levels import BILLS
 from cluster.machine.durable.callers import Caller
 from cluster.machine.durable.records import Function
 from cluster.machine.jobs.beside import has_any, have_more
@@ -25,6 +26,7 @@ from cluster.machine.jobs.dead_letters.table import (
 )
 from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
+from cluster.machine.jobs.spending import SpentByJob
 from cluster.machine.workflows.table import WORKFLOWS
 
 if TYPE_CHECKING:
@@ -39,7 +41,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class Former(Struct, array_like=True, gc=False):
     """`finished_ms` of a letter is when this was written. `steps`: of which workflow a job was
     which step. `callers`: functions with calls that are taken back when they are cancelled.
-    `marks`: what replayed jobs were made to be, see `mark`."""
+    `marks`: what replayed jobs were made to be, see `mark`. `spent`: by dead letters, from
+    level BILLS on."""
 
     letters: DeadColumns
     needs: dict[int, Needs] = {}
@@ -50,12 +53,14 @@ class Former(Struct, array_like=True, gc=False):
     functions: list[Function] = []
     callers: list[Caller] = []
     marks: dict[int, int] = {}
+    spent: dict[int, SpentByJob] = {}
 
     def jobs(self) -> list[DeadJob]:
         return list(letters_in(self.letters))
 
     def encoded(self) -> bytes:
-        return _encode(self)
+        """Without `spent` it is the same as earlier releases write."""
+        return _encode(self if self.spent else msgspec.structs.astuple(self)[:-1])
 
     def only(self, job_ids: Collection[int]) -> Former:
         """The same of these jobs alone."""
@@ -107,6 +112,10 @@ def former_of(state: State, letters: Sequence[DeadJob], waits: Sequence[Dependen
     own = {letter.job.id for letter in letters}
     if have_more(tables, own):
         _add_needs(state, letters, found)
+    if state.level >= BILLS and has_any(tables.spending, own):
+        # What a cancelled job has paid goes into the history with it, and would count twice.
+        paid = [job_id for job_id in sorted(own) if job_id in tables.spending]
+        found.spent = {job_id: tables.spending[job_id] for job_id in paid if job_id in tables.dead}
     is_saved = has_any(tables.checkpoints.states, own) or has_any(tables.functions.by_job, own)
     for letter in letters if is_saved else ():
         job_id = letter.job.id

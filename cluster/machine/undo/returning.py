@@ -300,6 +300,8 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
         tables.job_notes.put(job_id, needs.notes)
         if needs.locks:
             tables.turns.add(job_id, needs.locks)
+    if (spent := former.spent.get(job_id)) is not None:
+        tables.spending[job_id] = spent
     if (checkpoint := beside.checkpoints.get(job_id)) is not None:
         tables.checkpoints.put(job_id, checkpoint.state, checkpoint.attempt)
     if (function := beside.functions.get(job_id)) is not None:
