@@ -54,6 +54,7 @@ DEFAULT_NODES = (
     "http://127.0.0.1:8000",
 )
 PART_BYTES_MAX = 4 * 1024 * 1024
+TIMER_SLACK_SECONDS = 0.1  # by which a timeout may come early
 BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 1.0
 CONNECT_TIMEOUT_SECONDS = 3.0
@@ -250,13 +251,13 @@ class Transport:
         unknown: OutcomeUnknown | None = None  # which no later refusal makes undone
         refusal: QuorateError | None = None  # which says more than the silence after it
         silent: dict[str, str] = {}  # nodes that were asked in vain, and how it went last
-        tries = 0
+        tries, unspent_seconds = 0, held_seconds
         while True:
             timeout = aiohttp.ClientTimeout(
                 total=min(answer_seconds, left_seconds + held_seconds),
                 sock_connect=connect_seconds,
             )
-            node = self._node
+            node, asked_at = self._node, loop.time() if unspent_seconds else 0.0
             outcome = await self._try(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
                 is_repeated=unknown is not None,
@@ -270,6 +271,8 @@ class Transport:
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
             tries += 1
+            held = min(_held_seconds(outcome, loop.time() - asked_at, timeout), unspent_seconds)
+            give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
             pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
             left_seconds = give_up_at - loop.time() - pause
             # A last try that had hardly any time says no more than that.
@@ -382,6 +385,14 @@ class Transport:
         if response.status < 400:
             return response
         return _judge(response)
+
+
+def _held_seconds(failure: _Failure, took_seconds: float, timeout: aiohttp.ClientTimeout) -> float:
+    """How much of a failed try was no outage yet: a node that dies may have held the request until
+    then, as it was asked to. One that let the time run out may have been silent all along."""
+    has_arrived = failure.applied or failure.error.status
+    is_in_time = took_seconds < (timeout.total or 0) - TIMER_SLACK_SECONDS
+    return took_seconds if has_arrived and is_in_time else 0.0
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:

@@ -143,6 +143,34 @@ def test_what_a_node_holds_on_purpose_comes_on_top() -> None:
     assert 35 <= run_virtual(seconds_of(Silence(10), answer_seconds=35)) <= 45
 
 
+class Outage(Transport):
+    """To a node that holds a request for 19 s, dies, and is back after so many seconds."""
+
+    def __init__(self, retry_seconds: float | None, away_seconds: float, status: int) -> None:
+        super().__init__("http://127.0.0.1:1", retry_seconds=retry_seconds)
+        self._away_seconds, self._status, self._back_at = away_seconds, status, 0.0
+
+    async def _try(self, *args: object, **options: object) -> Response | _Failure:
+        loop = asyncio.get_running_loop()
+        if not self._back_at:
+            await asyncio.sleep(19)
+            self._back_at = loop.time() + self._away_seconds
+            return _Failure(Unavailable("gone", status=self._status), applied=not self._status)
+        if loop.time() < self._back_at:
+            return _Failure(Unavailable("cannot reach it"), applied=False)
+        return Response(200, {}, b"")
+
+
+@pytest.mark.parametrize("status", [0, 503])  # the asked node has died, or the leader behind it
+@pytest.mark.parametrize(("retry_seconds", "away_seconds"), [(2, 0.5), (10, 5), (None, 20)])
+def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
+    retry_seconds: float | None, away_seconds: float, status: int
+) -> None:
+    short, long = Outage(retry_seconds, away_seconds, status), Outage(retry_seconds, 35, status)
+    assert run_virtual(short.request("GET", "/v1/jobs/1", answer_seconds=30)).status == 200
+    assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.patience_seconds
+
+
 def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
     refused = _Failure(Unavailable("no quorum; nothing was applied", status=503), applied=False)
 
