@@ -32,6 +32,32 @@ async def test_a_job_that_no_worker_could_take_is_told_so_at_once(api: Api) -> N
     ]
 
 
+@pytest.mark.parametrize(
+    "needs",
+    [
+        {"keys": {"customer": "c1"}},
+        {"keys": {"api": "a"}, "costs": {"api": 3}, "metadata": {"order": "1"}},
+        {"resources": {"gpu": 1}, "requires": {"zone": "eu"}, "locks": ["ledger"]},
+    ],
+)
+async def test_a_job_that_is_skipped_as_it_comes_keeps_what_it_needs(
+    api: Api, needs: dict[str, object]
+) -> None:
+    """As one that is skipped later, so that its clone runs where it should have."""
+    first = await api.submit()
+    job = {"name": "t", "depends_on": [first], **needs}
+    ids = [(await api("POST", "/v1/jobs", job)).json["id"]]
+    await api("POST", f"/v1/jobs/{first}/cancel")
+    ids += [(await api("POST", "/v1/jobs", job)).json["id"]]
+    ids += (await api("POST", "/v1/jobs/batch", [job] * 10)).json["ids"]
+    skipped = [await api.get(f"/v1/jobs/{job_id}") for job_id in ids]
+    clones = [(await api("POST", f"/v1/jobs/{job_id}/clone", {})).json for job_id in ids]
+    assert {each["status"] for each in skipped} == {"skipped"}
+    for jobs in (skipped, clones):
+        told = [(each["keys"], each["placement"], each["metadata"]) for each in jobs]
+        assert any(told[0]) and told == told[:1] * len(ids)
+
+
 async def test_a_held_job_is_counted_once_if_nobody_serves_its_queue(api: Api) -> None:
     await api.submit(resources={"gpu": 1})
     held = (await api.get("/v1/jobs/held"))["items"]

@@ -121,6 +121,7 @@ NOUN = Noun(
         "jobs.immediate",
         "jobs.ending.releaseless",
         "jobs.keys.costs",
+        "jobs.keys.giving",
         "jobs.links.linking",
         "jobs.links.next_jobs",
         "jobs.remaking",

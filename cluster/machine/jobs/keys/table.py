@@ -14,22 +14,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.columns import same_length
-from cluster.machine.base.registry import reduces
 from cluster.machine.limits.table import Kind, Name, Subject
-from cluster.machine.results import DONE, Result
 from cluster.machine.workers.placement import Bookings, Wants
 from cluster.plan import Count
 from quorate.wire.parsing import limits
 
 if TYPE_CHECKING:
-    from cluster.machine.base.steps import Steps
-    from cluster.machine.effects import Effects
-    from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
     from cluster.machine.time.shift import Shift
 
 KEYS_MAX = limits.KEYS_MAX  # of one job
-SETS_AT_ONCE = 500  # of up to KEYS_MAX keys; others may run before the next ones
 ONE_KEY = 2  # its name and its value
 
 
@@ -398,53 +392,3 @@ class JobKeys:
         sets = Counter(place.subject for row in self._sets.values() for place in row.places)
         assert sets == {p.subject: p.sets for p in self._places() if p.sets}, "places"
         assert all(place.running >= 0 for place in self._places()), "more ended than began"
-
-
-@reduces(KeyJobs)
-def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
-    table = state.tables.job_keys
-    rows: list[KeyRow] = []
-    for start in range(0, len(command.sets), SETS_AT_ONCE):
-        if start:
-            yield
-        rows += map(table.row_of, command.sets[start : start + SETS_AT_ONCE])
-    yield from _give(state, [rows[place - 1] if place else None for place in command.places])
-    table.forget_unused(rows)
-    return DONE
-
-
-@reduces(KeyColumns)
-def key_columns(state: State, command: KeyColumns, effects: Effects) -> Steps[Result]:
-    rows: list[KeyRow] = []
-    for start in range(0, len(command.values[0]), SETS_AT_ONCE):
-        if start:
-            yield
-        some = [column[start : start + SETS_AT_ONCE] for column in command.values]
-        rows += state.tables.job_keys.rows_of(command.names, some)
-    if not (yield from _give(state, rows)):
-        state.tables.job_keys.forget_unused(rows)
-    return DONE
-
-
-def _give(state: State, rows: Sequence[KeyRow | None]) -> Steps[bool]:
-    """To the jobs of the last submission. One that was there before, under its unique key, keeps
-    what it has. True: each row has gone to a job."""
-    submitted, table = state.submitted, state.tables.job_keys
-    if submitted is None or submitted.replayed:
-        return False
-    end = submitted.first + submitted.count
-    new = range(submitted.first, end)
-    if state.tables.turns.by_job:
-        state.lanes_changed = new
-    if submitted.ids is None and len(rows) == len(new) and state.tables.jobs.holds_all(new):
-        given = [row for row in rows if row is not None]
-        if len(given) == len(rows) and table.jobs.keys().isdisjoint(new):
-            table.give_all(new, given)
-            return True
-    for count, (job_id, row) in enumerate(zip(submitted.ids or new, rows, strict=False), 1):
-        if not count % SETS_AT_ONCE:
-            yield
-        if row is not None and submitted.first <= job_id < end and job_id in state.tables.jobs:
-            table.drop(job_id)  # one key may be submitted twice in a batch
-            table.put(job_id, row.keys)
-    return False
