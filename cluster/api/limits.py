@@ -28,27 +28,26 @@ from cluster.machine import views
 from cluster.machine.base import pages
 from cluster.machine.levels import SHARING
 from cluster.machine.limits.breakers import PROBE_MS
-from cluster.machine.limits.table import NO_RATE, Limit, Rate, SetLimit, Subject, rate_of
+from cluster.machine.limits.table import (
+    NO_RATE,
+    UNITS_MS,
+    Limit,
+    Rate,
+    SetLimit,
+    Subject,
+    rate_of,
+    rate_text,
+)
 from cluster.plan import COUNT_MAX
 from quorate.wire.base import Page
 from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
 
-UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 PERIOD_MS_MAX = 30 * UNITS_MS["d"]
 _decode_place = msgspec.json.Decoder(tuple[str, str]).decode
 _RATE = re.compile(r"\s*(\d{1,10})\s*/\s*(\d{0,7})\s*([smhd])\s*", re.ASCII)
 
 routes = Routes("limits", {"key": Label, "value": Label})
-
-
-def rate_text(rate: Rate) -> str | None:
-    """As it is written in requests."""
-    if not rate.count:
-        return None
-    unit, unit_ms = next((u, ms) for u, ms in reversed(UNITS_MS.items()) if not rate.period_ms % ms)
-    units = rate.period_ms // unit_ms
-    return f"{rate.count}/{units if units > 1 else ''}{unit}"
 
 
 def _count_and_period(text: str) -> tuple[int, int]:

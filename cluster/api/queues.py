@@ -22,7 +22,7 @@ from cluster.api.jobs.lookup import cursor_of, place_in
 from cluster.api.jobs.many.bulk import cancel_in_parts
 from cluster.api.jobs.many.selection import live_by_filter
 from cluster.api.jobs.submission import MANY_PATIENCE_S, propose
-from cluster.api.limits import More, limit_command, rate_text, set_limit
+from cluster.api.limits import More, limit_command, set_limit
 from cluster.api.models import PageQuery
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.render import time_field
@@ -33,7 +33,7 @@ from cluster.machine.access.own_tasks import OF_TENANT
 from cluster.machine.base import pages
 from cluster.machine.commands import CancelJobs
 from cluster.machine.levels import HOLDS, REPAIRS, SHARING
-from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.limits.table import Limit, Subject, rate_text
 from cluster.machine.queues import EVERY, Kind, SetControl
 from cluster.machine.views import JobFilter, QueueView
 from quorate.wire import queues as wire

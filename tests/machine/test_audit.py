@@ -14,7 +14,7 @@ from cluster.machine.access.keys import AddKey, Key
 from cluster.machine.audit import shares, trail
 from cluster.machine.audit.shares import AuditShares, tenant_in
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
-from cluster.machine.levels import HOLDS, SHARING
+from cluster.machine.levels import BILLS, HOLDS, RELAYS, SHARING
 from cluster.machine.model import JobSpec
 from cluster.machine.results import DONE, PerJob, Rejected
 from cluster.machine.state import State
@@ -51,6 +51,21 @@ def test_an_entry_says_what_was_before_and_after() -> None:
     tell(state, by_ann(c.SetControl("queue", "q", False)))
     assert newest(state).before == entry.after
     assert newest(state).after == b"null"
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        {"weight": 2}, {"fair_by": "customer"}, {"paused": True}, {"aging_ms": 5},
+        {"by_deadline": True}, {"sticky_by": "customer"}, {"probe_ms": 5},
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("level", [RELAYS, BILLS])
+def test_an_entry_shows_all_that_a_limit_says(said: dict[str, Any], level: int) -> None:
+    state = raised()
+    tell(state, c.RaiseLevel(level), c.SetLimit("key", "customer", concurrency=5))
+    tell(state, by_ann(c.SetLimit("key", "customer", **said)))
+    assert (newest(state).before != newest(state).after) == (level >= BILLS)
 
 
 def test_a_schedule_is_named_by_the_id_that_it_got_and_keeps_its_payload() -> None:

@@ -17,7 +17,6 @@ from cluster.api.access.rights import READ_QUEUE
 from cluster.api.access.tenants import shown, shown_task
 from cluster.api.jobs.lookup import find_job, parse_job_id
 from cluster.api.jobs.past_steps import waits_of
-from cluster.api.limits import rate_text
 from cluster.api.render import time_field, time_text, worker_text
 from cluster.api.routing import Call, Query, Routes
 from cluster.machine import views
@@ -25,7 +24,7 @@ from cluster.machine.access.own_tasks import own_task
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.admission import Demand
 from cluster.machine.limits.breakers import breaker_of
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import Subject, rate_text
 from cluster.machine.locks import Lock
 from cluster.machine.queues import EVERY
 from cluster.machine.views import JobView

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
 from cluster.machine.access.own_tasks import OF_TENANT, all_tasks, audited_name
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import BILLS, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import Rows, reduces
@@ -35,6 +35,10 @@ MS_NS = 1_000_000
 DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # so that no moment leaves the bounds of a snapshot
 LATENESS_MS = 20  # of a leader that gives the next start as soon as it may be
 LATE_SHARE = 40  # of so many starts one may be given up, so that a late one is made up for
+UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+SHOWN_IF_SAID = (
+    "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
+)  # fmt: skip
 
 # The last one is never set: see `breakers`.
 Kind = Literal["queue", "task", "key", "tenant", "breaker"]
@@ -90,6 +94,16 @@ def rate_of(count: int, period_ms: int, burst: int) -> Rate:
     if at_once * interval_ns > DEBT_MAX_NS:
         raise ValueError("a burst of more than a year's starts")
     return Rate(count, period_ms, burst, interval_ns, at_once * interval_ns)
+
+
+def rate_text(rate: Rate) -> str | None:
+    """As it is written in requests."""
+    if not rate.count:
+        return None
+    fitting = ((u, ms) for u, ms in reversed(UNITS_MS.items()) if not rate.period_ms % ms)
+    unit, unit_ms = next(fitting, ("ms", 1))
+    units = rate.period_ms // unit_ms
+    return f"{rate.count}/{units if units > 1 else ''}{unit}"
 
 
 class Limit(Struct, array_like=True, frozen=True, gc=False):
@@ -332,6 +346,8 @@ def _look(state: State, command: SetLimit) -> tuple[str, Any]:
     shown = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
         shown["breaker"] = row.breaker
+    if state.level >= BILLS:
+        shown |= {name: value for name in SHOWN_IF_SAID if (value := getattr(row, name))}
     name = audited_name(state, " ".join(subject).strip())
     return f"limit of {name}", None if row.says_nothing else shown
 
