@@ -189,6 +189,8 @@ def told_of(record: Record, until: str, wanted: Range) -> dict[str, Any]:
         }
     since = utc(found.already_ms) if found.already_ms else None
     before = [_told(act) for act in found.before]
+    if wanted.from_ms > record.starts[0].at_ms:
+        told["looked_from"] = utc(round(wanted.from_ms))
     return told | {"found": False, "already_at": since, "before": before, "alike": found.alike}
 
 

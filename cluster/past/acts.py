@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine import views
+from cluster.machine.access.own_tasks import own_task, told
 from cluster.machine.audit.signed import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
@@ -31,8 +32,10 @@ from .record import Step
 
 ACTS_MAX = 10_000
 SPECS_LOOKED_AT = 10_000
+KEYED_LOOKED_AT = 10_000  # the oldest jobs that have keys
 JOBS_LOOKED_AT = 20  # of a command about thousands
 CAME = "register"  # a worker
+CHANGE = "change"
 CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
 
 
@@ -52,6 +55,22 @@ class Act(Struct, frozen=True):
     def concerns(self, thing: Thing) -> bool:
         """Also what pauses all queues, or a worker that serves all."""
         return thing in self.things or Thing(thing.kind, EVERY) in self.things
+
+    @property
+    def settings(self) -> set[tuple[str, str]]:
+        """Those that it changed, by target and field."""
+        if self.action != CHANGE or self.target.startswith("job"):
+            return set()
+        old, new = (each if isinstance(each, dict) else {} for each in (self.before, self.after))
+        return {
+            (self.target, name) for name in old | new if said(old.get(name)) != said(new.get(name))
+        }
+
+
+def said(value: Any) -> Any:
+    """None for whatever stands for nothing: a rate of zeros, for instance."""
+    is_nothing = not any(value) if isinstance(value, list) else not value
+    return None if is_nothing else value
 
 
 class _Seen(Struct):
@@ -158,24 +177,47 @@ class Acts:
         return is_known
 
     def about(self, thing: Thing, limit: int) -> list[Act]:
-        """The last ones that have to do with it, newest first. Where a thousand workers leave, the
-        cluster does more than people, who are not to be crowded out."""
+        """The last ones that have to do with it, newest first, and as many older settings again
+        that nobody has changed since. Where a thousand workers leave, the cluster does more than
+        people, who are not to be crowded out."""
         found, leaving, things = list[Act](), 0, {thing, *_templates(self._state, thing)}
+        holders, changed = set(_holders(self._state, thing)), set[tuple[str, str]]()
         for act in reversed(self.found):
-            if len(found) == limit:
+            if len(found) == 2 * limit:
                 break
-            if any(map(act.concerns, things)):
-                is_leaving = act.by == CLUSTER and act.action != CAME
-                leaving += is_leaving
-                if not is_leaving or leaving <= limit // 3:
-                    found.append(act)
+            is_of_holder = act.action == CHANGE and not holders.isdisjoint(_named(act.target))
+            if not is_of_holder and not any(map(act.concerns, things)):
+                continue
+            still_holds = act.settings - changed
+            changed |= still_holds
+            is_leaving = act.by == CLUSTER and act.action != CAME
+            leaving += is_leaving
+            if still_holds or (len(found) < limit and (not is_leaving or leaving <= limit // 3)):
+                found.append(act)
         return found
+
+
+def _holders(state: State, thing: Thing) -> Iterator[Thing]:
+    """Whose pauses and limits hold for jobs of it: their queues, tasks, tenants and keys."""
+    for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
+        if thing.has(spec):
+            tenant, dot, _ = spec.queue.partition(".")
+            yield from (Thing("queue", spec.queue), Thing("queue", EVERY))
+            yield Thing("tenant", tenant if dot else "default")
+            yield Thing("task", spec.name)
+            yield Thing("task", told(own_task((spec.queue, spec.name))))
+    jobs = state.tables.jobs
+    for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_LOOKED_AT):
+        job = jobs.block_of(job_id) or jobs.row(job_id)
+        if job is not None and thing.has(job.kind.spec):
+            for key in row.keys.keys:
+                yield from (Thing("key", key.name), Thing("key", f"{key.name} {key.value}"))
 
 
 def _templates(state: State, thing: Thing) -> Iterator[Thing]:
     """Those that jobs of it were made from. Their tags do not say whose they are."""
     for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
-        if thing.name == (spec.queue if thing.kind == "queue" else spec.name):
+        if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")
             for tag in spec.tags:
                 kind, _, version = tag.partition(":")

@@ -45,7 +45,7 @@ class Arrivals:
         if not self._minutes or self._minutes[-1][0] != minute:
             self._minutes.append((minute, Counter()))
         for spec, jobs, schedule in _specs(self._state, first, self._next_id):
-            if (spec.queue if self._about.kind == "queue" else spec.name) == self._about.name:
+            if self._about.has(spec):
                 by = split_tags(spec)[1] or self._by_itself(schedule)
                 self._minutes[-1][1][by, spec.name] += jobs
 

@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol, get_args
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.table import Subject
+from cluster.machine.model import JobSpec
 from cluster.machine.queues import Kind
 from cluster.machine.state import State
 from cluster.machine.tables import Block, Job
@@ -48,6 +49,10 @@ class Thing(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
+
+    def has(self, spec: JobSpec) -> bool:
+        """Whether such jobs are in this queue, or of this task."""
+        return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
 def alike(state: State, thing: Thing) -> list[str]:

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from cluster.backup.logs import utc
+from cluster.machine.limits.table import Rate, rate_text
 
-from .acts import CAME, Act
+from .acts import CAME, Act, said
 
 PAST = {
     "backfill": "backfilled", "cancel": "cancelled", "change": "changed", "delete": "deleted",
@@ -15,7 +16,7 @@ PAST = {
     "remove": "removed", "resume": "resumed", "retry": "retried", "stop backfill": "stopped a "
     "backfill of", "store": "stored", "trigger": "triggered",
 }  # fmt: skip
-UNLIMITED = ("concurrency", "jobs_max")  # where 0 means that there is no limit
+UNLIMITED = ("concurrency", "jobs_max", "rate")  # where 0 means that there is no limit
 COUNTERS = ("version",)  # say nothing by themselves
 CHANGES_MAX = 5
 CHARACTERS_MAX = 80
@@ -57,14 +58,8 @@ def _changes(before: dict[str, Any], after: dict[str, Any]) -> Iterator[tuple[st
         old, new = before.get(name), after.get(name)
         if isinstance(old, dict) and isinstance(new, dict):
             yield from _changes(old, new)
-        elif _said(old) != _said(new) and name not in COUNTERS:
+        elif said(old) != said(new) and name not in COUNTERS:
             yield name, old, new
-
-
-def _said(value: Any) -> Any:
-    """None for whatever stands for nothing: a rate of zeros, for instance."""
-    is_nothing = not any(value) if isinstance(value, list) else not value
-    return None if is_nothing else value
 
 
 def _change(name: str, old: Any, new: Any, target: str) -> str:
@@ -77,11 +72,14 @@ def _change(name: str, old: Any, new: Any, target: str) -> str:
 
 
 def _value(name: str, value: Any) -> str:
-    if not value and name in UNLIMITED:
+    if said(value) is None and name in UNLIMITED:
         return "unlimited"
+    if name == "rate" and isinstance(value, list):
+        rate = Rate(*value)
+        return f"{rate_text(rate)}" + (f" ({rate.burst} at once)" if rate.burst else "")
     if name.endswith("_ms") and isinstance(value, int):
         return utc(value) if value > 1 << 40 else f"{value / 1000:g} s"
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         value = ", ".join(value)
-    text = "nothing" if _said(value) is None else str(value)
+    text = "nothing" if said(value) is None else str(value)
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 3] + "..."

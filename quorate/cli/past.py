@@ -67,7 +67,7 @@ def _asking(parser: argparse.ArgumentParser, scope: str) -> None:
 
 def run_bisect(args: argparse.Namespace) -> int:
     """quorate bisect"""
-    return _look(args, _show_bisect, "bisect")
+    return _look(args, show_bisect, "bisect")
 
 
 def run_export(args: argparse.Namespace) -> int:
@@ -78,7 +78,7 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_incident(args: argparse.Namespace) -> int:
     """quorate incident run"""
-    return offline(args, PAST, _show_bisect, "run", args.file)
+    return offline(args, PAST, show_bisect, "run", args.file)
 
 
 def _show_export(told: dict[str, Any]) -> None:
@@ -135,15 +135,16 @@ def _is_there(told: dict[str, Any]) -> bool:
     return bool(told["found"] if "found" in told else told["shows_it"])
 
 
-def _show_bisect(told: dict[str, Any]) -> None:
+def show_bisect(told: dict[str, Any]) -> None:
+    """Prints what was found, for people."""
     if told.get("differs_from"):
         print(
             f"this release books log entry {told['differs_from']} otherwise than {told['release']} "
             "did, which made the file: what follows may not be what happened there"
         )
-    trouble, since = told["until"], clock_of(told["log_from"])
+    trouble = told["until"]
     if not told["found"]:
-        _show_nothing(told, since)
+        _show_nothing(told)
         return
     for act in told["did"]:
         print(line_of(act))
@@ -157,12 +158,15 @@ def _show_bisect(told: dict[str, Any]) -> None:
         print(f"{each['jobs']} jobs {each['task']}, by {_person(each['by'])}")
 
 
-def _show_nothing(told: dict[str, Any], since: str) -> None:
-    already = told["already_at"]
+def _show_nothing(told: dict[str, Any]) -> None:
+    already, asked = told["already_at"], told.get("looked_from")
+    since = clock_of(asked or told["log_from"])
     how = f"already so at {clock_of(already)}" if already else f"never so since {since}"
-    print(f"{told['until']}: {how}, where the log begins")
+    print(f"{told['until']}: {how}, where the {'search' if asked else 'log'} begins")
     if told["alike"]:
         print(f"Nothing has that name at the end of the log. There are {', '.join(told['alike'])}")
+    elif already and asked:
+        print("An earlier --from may tell more")
     elif already:
         print("Older backups may tell more: --data FOLDER")
     _show_acts("What is known, newest first:", told["before"])

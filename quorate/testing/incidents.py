@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import io
+import json
 import os
 import subprocess
+from contextlib import redirect_stdout
 
+from ..cli.past import show_bisect
 from ..launch import command_of
 
 
@@ -19,4 +23,7 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode and not done.stdout:
         raise ValueError(done.stderr.strip())
-    assert not done.returncode, f"the trouble is still there: {done.stdout.strip()}"
+    if done.returncode:
+        with redirect_stdout(io.StringIO()) as told:
+            show_bisect(json.loads(done.stdout))
+        raise AssertionError(f"the trouble is still there:\n{told.getvalue()}")

@@ -52,7 +52,8 @@ def keep(folder: Path, told: Sequence[tuple[int, object]], backups: Sequence[int
         if position in backups:
             path = folder / f"full-{position + 1:020d}-{state.now_ms:014d}.tar"
             write_backup(path, state, position + 1)
-        batch = Batch(1, START_MS + second * SECOND_MS, [command])
+        commands = command if isinstance(command, list) else [command]
+        batch = Batch(1, START_MS + second * SECOND_MS, commands)
         apply(state, batch)
         log.append([(position + 2, state.digest, encode_batch(batch))])
     log.close()

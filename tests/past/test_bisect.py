@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 from past_rig import keep, limited, signed, submitted
 
+from cluster.machine.access.own_tasks import named
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
+from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.limits.table import NO_RATE, SetLimit, rate_of
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
 from cluster.machine.schedules.commands import PutSchedule, TriggerSchedule
@@ -17,9 +20,10 @@ from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
 from cluster.past.__main__ import main
+from cluster.past.bisect import SUSPECTS
 from cluster.plan import Plan, Trigger
 from quorate.cli import main as command_line
-from quorate.cli.past import _show_bisect
+from quorate.cli.past import show_bisect
 from quorate.client import Client
 from quorate.testing import local_node
 from quorate.wire.parsing.releases import RELEASE
@@ -47,7 +51,7 @@ def test_it_finds_the_entry_and_the_person(
     keep(tmp_path, STORY, backups)
     code, told = asked(capsys, "--until", "concurrency(mail) < 50", str(tmp_path))
     assert (code, told["at"], told["index"]) == (0, "2025-12-01T14:02:11.000Z", 5)
-    _show_bisect(told)
+    show_bisect(told)
     assert capsys.readouterr().out.splitlines()[0] == (
         "2025-12-01 14:02:11Z  ann: concurrency of queue mail from 50 to 5"
     )
@@ -120,6 +124,67 @@ def test_who_changed_the_template_of_the_jobs_is_told(
     ]
 
 
+def suspects(
+    folder: Path, capsys: pytest.CaptureFixture[str], until: str, *commands: object
+) -> list[str]:
+    """What is named before a trouble that begins after these commands."""
+    keep(folder, [*enumerate(commands), (600, submitted(1))])
+    _, found = asked(capsys, "--until", until, str(folder))
+    return [act["what"] for act in found["before"]]  # type: ignore[attr-defined]
+
+
+def test_whatever_holds_back_the_jobs_of_a_queue_is_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A pause of their task stops them as well as one of the queue does."""
+    settings = [
+        SetControl("task", "send", True), SetControl("task", "bake", True),
+        SetLimit("task", named("red", "send"), concurrency=1),
+        SetLimit("task", named("blue", "send"), concurrency=1),
+        SetLimit("tenant", "red", concurrency=2), SetLimit("tenant", "blue", concurrency=2),
+        SetLimit("key", "red.customer", concurrency=3), SetLimit("key", "red.api", concurrency=3),
+        SetLimit("key", "red.customer", "c1", 4), SetLimit("key", "red.customer", "c2", 4),
+    ]  # fmt: skip
+    jobs = SubmitJobs([JobGroup(JobSpec("send", "red.mail"), [b"1"])])
+    keys = KeyColumns(("red.customer",), [["c1"]])
+    signs = [signed("ann", each) for each in settings]
+    assert suspects(tmp_path, capsys, "oldest(red.mail) > 5m", *signs, [jobs, keys]) == [
+        "concurrency of key red.customer c1 from unlimited to 4",
+        "concurrency of key red.customer from unlimited to 3",
+        "concurrency of tenant red from unlimited to 2",
+        "concurrency of task red.send from unlimited to 1",
+        "paused task send",
+    ]
+
+
+def test_a_task_is_held_back_by_its_queue(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    story = submitted(1), signed("ann", SetControl("queue", "mail", True))
+    assert suspects(tmp_path, capsys, "running(task send) < 1", *story) == ["paused queue mail"]
+
+
+def test_a_setting_that_still_holds_is_not_crowded_out(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    harmless = [signed("bob", SetControl("queue", "mail", jobs_max=100 + n)) for n in range(30)]
+    story = limited("ann", 50), limited("ann", 1), *harmless, submitted(1)
+    found = suspects(tmp_path, capsys, "oldest(mail) > 5m", *story)
+    assert found[SUSPECTS:] == ["concurrency of queue mail from 50 to 1"]
+
+
+def test_rates_are_told_as_people_write_them(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rates = rate_of(100, 1_000, 0), rate_of(3, 600_000, 2), NO_RATE
+    story = [signed("ann", SetLimit("queue", "mail", rate=rate)) for rate in rates]
+    assert suspects(tmp_path, capsys, "oldest(mail) > 5m", *story, submitted(1)) == [
+        "rate of queue mail from 3/10m (2 at once) to unlimited",
+        "rate of queue mail from 100/s to 3/10m (2 at once)",
+        "rate of queue mail from unlimited to 100/s",
+    ]
+
+
 def test_runs_of_a_schedule_are_no_stranger_s(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -139,6 +204,11 @@ def test_only_the_range_that_is_asked_for_counts(
     assert (code, told["found"], told["already_at"]) == (1, False, None)
     code, told = asked(capsys, *until, "--from", "2025-12-01T14:03:00Z", str(tmp_path))
     assert (code, told["found"], told["already_at"]) == (1, False, "2025-12-01T14:03:20.000Z")
+    show_bisect(told)
+    assert capsys.readouterr().out.splitlines()[:2] == [  # the log itself reaches back further
+        "concurrency(mail) < 50: already so at 2025-12-01 14:03:20Z, where the search begins",
+        "An earlier --from may tell more",
+    ]
     assert main(["bisect", *until, "--to", "2025-11-01T00:00:00Z", str(tmp_path)]) == 1
     assert "reaches back to 2025-12-01T14:00:00.000Z only" in capsys.readouterr().err
 

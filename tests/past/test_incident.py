@@ -52,8 +52,10 @@ def test_it_shows_the_trouble_without_what_is_secret(
     assert "paused queue mail" in told["before"][0]["what"]
     for word in (b"Grace", b"opper", b"1947", b"ann", b"bob"):
         assert word not in content(file), word
-    with pytest.raises(AssertionError, match="the trouble is still there"):
+    with pytest.raises(AssertionError, match="the trouble is still there") as failed:
         check_incident(file)
+    assert "14:06:40Z  oldest(mail) > 5m, from log entry" in str(failed.value)
+    assert ": paused queue mail" in str(failed.value)
 
 
 def test_all_stays_as_it_is_where_that_is_asked_for(tmp_path: Path) -> None:
