@@ -50,6 +50,22 @@ def test_every_queue_ends_when_its_limits_and_slots_let_it() -> None:
     assert mail.empty_ms == pytest.approx(NOW_MS + 6 * HOUR_MS, abs=0.2 * HOUR_MS)
 
 
+def test_jobs_that_are_due_in_a_moment_do_not_wait_now() -> None:
+    soon = {"run_at_ms": NOW_MS + 10_000}
+    state = state_of(jobs("shut", 3), jobs("shut", 1, **soon), jobs("shut", 1_000, **soon))
+    tell(state, SetControl("queue", "shut", paused=True))
+    (queue,) = told(state).queues
+    assert (queue.waiting, queue.most) == (3, 1_004)
+
+
+def test_a_workflow_that_is_being_undone_is_not_said_to_end_now() -> None:
+    state = state_of(SubmitWorkflow("order", (StepPlan("pay", JobSpec("send", "etl"), (b"1",)),)))
+    (flow,) = state.tables.workflows.by_id.values()
+    flow.undoes = True
+    (run,) = told(state).runs
+    assert (run.end_ms, run.waits_for) == (None, "it is being undone")
+
+
 def test_what_is_late_would_be_in_time_with_more_slots() -> None:
     one, spec = (b"1",), JobSpec("send", "etl", 1)
     steps = (

@@ -145,7 +145,9 @@ class Parts:
 
     def _read_workflow(self, flow: Workflow) -> None:
         numbers = [self.add(Part()) for _ in flow.steps]
-        waits_for = "it is paused" if flow.paused_ms else ""
+        waits_for = (
+            "it is paused" if flow.paused_ms else "it is being undone" if flow.undoes else ""
+        )
         for plan, step, number in zip(flow.plans, flow.steps, numbers, strict=True):
             part = self.all[number]
             if step.is_over:

@@ -123,7 +123,12 @@ class _Reader:
         now_ms = self._now_ms
         alike = Counter(
             [
-                (id(job.kind), (job.run_at_ms - now_ms) // moment_ms, job.attempt > 0)
+                (
+                    id(job.kind),
+                    (job.run_at_ms - now_ms) // moment_ms
+                    or job.run_at_ms > now_ms,  # as in `_wait`
+                    job.attempt > 0,
+                )
                 for job in jobs
                 if job.state != running and job.run_at_ms != lifecycle.FOR_JOBS_MS
             ]
@@ -157,7 +162,8 @@ class _Reader:
                 return  # it belongs to a part that begins when others have ended
             due_ms = self._now_ms  # it stands in line for a lock
         self._specs[id(spec)] = spec
-        moment = int((due_ms - self._now_ms) // self._moment_ms)
+        # What is due in a few seconds belongs to the next moment: it does not wait now.
+        moment = int((due_ms - self._now_ms) // self._moment_ms or due_ms > self._now_ms)
         self._waiting[id(spec), apart, part, moment] += jobs
 
     def count(self) -> list[Running]:
