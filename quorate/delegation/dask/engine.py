@@ -19,6 +19,7 @@ from .spec import DaskPayload
 CONNECT_SECONDS = 10.0
 ANSWER_SECONDS = 30.0
 END_SECONDS = 10.0  # beyond the grace
+LOOK_SECONDS = 1.0  # between two looks at a log of which no line has come by itself yet
 
 T = TypeVar("T")
 
@@ -60,7 +61,8 @@ class DaskCluster:
     async def asked(self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
         """Its answer. Raises EngineAway if there is none."""
         try:
-            return await asyncio.wait_for(call, seconds)
+            async with asyncio.timeout(seconds):
+                return await call
         except (OSError, TimeoutError) as error:  # of Dask's own, too
             told = str(error) or type(error).__name__
             raise EngineAway(f"no answer from Dask at {self.address}: {told}") from error
@@ -118,11 +120,19 @@ class DaskEngine:
         client.subscribe_topic(name, news.put_nowait)
         over = asyncio.ensure_future(_over(future))
         over.add_done_callback(lambda _: news.put_nowait(None))
-        log = _Log(after)
+        log, is_heard = _Log(after), False
         try:
-            for line in log.read(await self._cluster.asked(client.get_events(name))):
-                yield line
-            while (event := await news.get()) is not None:
+            # Only news of an unread line proves that the subscription has begun.
+            while True:
+                for line in log.read(await self._cluster.asked(client.get_events(name))):
+                    yield line
+                if is_heard:
+                    break
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_SECONDS):
+                        event = await news.get()
+                    is_heard = event is None or log.is_unread(event)
+            while event is not None and (event := await news.get()) is not None:
                 for line in log.read([event]):
                     yield line
             for line in log.read(await self._cluster.asked(client.get_events(name))):
@@ -181,11 +191,9 @@ async def names_of_all(cluster: DaskCluster) -> list[str]:
 
 
 async def _over(future: Any) -> None:
-    """Whatever its end is."""
-    from distributed import wait
-
+    """Whatever its end is. `distributed.wait` would need a default client, which ours is not."""
     with suppress(Exception):
-        await wait(future)
+        await future.exception()
 
 
 class _Log:
@@ -194,6 +202,10 @@ class _Log:
     def __init__(self, after: str) -> None:
         self._run, _, count = after.partition(":")
         self._read = {self._run: int(count or 0)}
+
+    def is_unread(self, event: Any) -> bool:
+        run, first, lines = event[1]
+        return bool(first + len(lines) > self._read.get(run, 0))
 
     def read(self, events: Iterable[Any]) -> Iterable[Line]:
         told = [message for _, message in events]

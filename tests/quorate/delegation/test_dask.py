@@ -81,6 +81,33 @@ async def test_a_program_is_followed_by_whoever_is_there(cluster: Any, tmp_path:
     assert told == [f"line {n}" for n in range(6)]
 
 
+async def test_a_program_that_takes_a_while_is_not_taken_for_an_engine_that_is_away(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(base, "AWAY_SECONDS", -1)
+    stub, path = ContextStub(), tmp_path / "go"
+    code = HEAD + (
+        "import os; print('ready')\n"
+        f"while not os.path.exists({str(path)!r}): time.sleep(0.01)\n"
+        "job.result(42)"
+    )
+    task = attempt(cluster, stub, code)
+    task.add_done_callback(lambda _: stub.log("it has ended"))
+    assert await shown(stub, 1) == ["ready"]
+    path.touch()
+    assert await task == 42
+
+
+async def test_a_cancellation_that_comes_with_an_answer_is_not_lost(cluster: Any) -> None:
+    answer = asyncio.get_running_loop().create_future()
+    task = asyncio.create_task(cluster.asked(answer))
+    await asyncio.sleep(0)
+    answer.set_result(None)
+    task.cancel()
+    await asyncio.wait((task,))
+    assert task.cancelled()
+
+
 async def test_a_cancelled_job_ends_its_program(cluster: Any, tmp_path: Path) -> None:
     stub, path = ContextStub(), tmp_path / "ended"
     code = (
