@@ -49,7 +49,8 @@ async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
     killed = []
     for process in alive:
         try:
-            await asyncio.wait_for(process.wait(), patience_seconds)
+            async with asyncio.timeout(patience_seconds):
+                await process.wait()
         except TimeoutError:
             with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGKILL)

@@ -41,7 +41,8 @@ async def _changed(
     has_ended = False
     while not stop.is_set():
         with suppress(TimeoutError):
-            await asyncio.wait_for(stop.wait(), LOOK_SECONDS)
+            async with asyncio.timeout(LOOK_SECONDS):
+                await stop.wait()
             return None
         if changed := await asyncio.to_thread(sources.changed):
             return changed

@@ -95,7 +95,8 @@ class Failover(Script):
                 raise DrillError(f"no other leader within {self.rto_goal:g} s")
             await asyncio.sleep(LOOK_SECONDS)
         found_at = time.monotonic()
-        await asyncio.wait_for(self.load.until_ack_after(found_at), self.rto_goal)
+        async with asyncio.timeout(self.rto_goal):
+            await self.load.until_ack_after(found_at)
         await asyncio.sleep(WATCH_SECONDS)
         await self.load.stop()
         return f"{now} leads"

@@ -108,7 +108,8 @@ class Region:
         for node in self._nodes:
             await node.start()
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2.0)) as session:
-            await asyncio.wait_for(self._until_ready(session), READY_SECONDS)
+            async with asyncio.timeout(READY_SECONDS):
+                await self._until_ready(session)
 
     async def _until_ready(self, session: aiohttp.ClientSession) -> None:
         for url, node in zip(self.urls, self._nodes, strict=True):

@@ -245,7 +245,8 @@ class PollLink:
 
     async def _heartbeat(self) -> None:
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._beats_early.wait(), self._ttl_seconds / 3)
+            async with asyncio.timeout(self._ttl_seconds / 3):
+                await self._beats_early.wait()
         self._beats_early.clear()
         runner, outbox = self._parts.runner, self._parts.outbox
         held = dict.fromkeys([*runner.running, *outbox.held])

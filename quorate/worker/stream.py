@@ -98,7 +98,8 @@ class StreamLink:
         self._leaving = True
         self._parts.outbox.wake.set()
         try:
-            await asyncio.wait_for(self._left.wait(), LEAVE_SECONDS)
+            async with asyncio.timeout(LEAVE_SECONDS):
+                await self._left.wait()
         except TimeoutError:
             logger.warning("left without a goodbye: no node answered")
 
@@ -160,7 +161,8 @@ class StreamLink:
         )  # fmt: skip
         asked_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))
-        answer = await asyncio.wait_for(self._next(socket), REGISTER_SECONDS)
+        async with asyncio.timeout(REGISTER_SECONDS):
+            answer = await self._next(socket)
         if not isinstance(answer, from_node.Registered):
             raise LinkLost(f"{url} did not answer the registration")
         identity.worker_id = parts.runner.worker_id = answer.worker_id

@@ -176,7 +176,8 @@ async def _in_child(state: State, past: Past, now_ms: int, question: Question) -
         os.close(writer)
     heard = asyncio.ensure_future(asyncio.to_thread(_hear, reader, child))
     try:
-        answer = await asyncio.wait_for(asyncio.shield(heard), TIME_S)
+        async with asyncio.timeout(TIME_S):
+            answer = await asyncio.shield(heard)
     except TimeoutError:
         raise ForecastError(f"it would take longer than {TIME_S:.0f} seconds") from None
     finally:

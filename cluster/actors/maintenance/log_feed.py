@@ -74,7 +74,8 @@ class LogFeed:
         if not (self._known or self._new or self.is_late):
             self._news.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._news.wait(), seconds)
+                async with asyncio.timeout(seconds):
+                    await self._news.wait()
         await self._raft.whole()
         told, size = [], 0
         while size < TURN_BYTES and (self._known or self._new):

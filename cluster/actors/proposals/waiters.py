@@ -41,7 +41,8 @@ class Waiters:
         waiting = self._waiting.setdefault(job_id, set())
         waiting.add(future)
         try:
-            await asyncio.wait_for(future, timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await future
         except TimeoutError:
             return False
         finally:

@@ -84,7 +84,8 @@ class PollSink:
         """Return when something came or time is up."""
         self._arrived.clear()
         try:
-            await asyncio.wait_for(self._arrived.wait(), wait_s)
+            async with asyncio.timeout(wait_s):
+                await self._arrived.wait()
         except TimeoutError:
             return
 

@@ -68,7 +68,8 @@ async def _tell(call: Call[None, FeedQuery], feed: LogFeed, response: web.Stream
     ends_s, told = loop.time() + LIFE_S, MAGIC
     while not (call.services.draining or call.is_gone()) and loop.time() < ends_s:
         try:
-            await asyncio.wait_for(response.write(told), LATE_S)
+            async with asyncio.timeout(LATE_S):
+                await response.write(told)
         except TimeoutError:
             if call.request.transport is not None:
                 call.request.transport.abort()

@@ -65,7 +65,8 @@ class Command:
             complain(f"{words[0]} cannot be run: {error}")
             return False
         try:
-            code = await asyncio.wait_for(process.wait(), COMMAND_SECONDS)
+            async with asyncio.timeout(COMMAND_SECONDS):
+                code = await process.wait()
         except TimeoutError:
             complain(f"{words[0]} has not ended in {COMMAND_SECONDS:.0f} s, and was killed")
             return False

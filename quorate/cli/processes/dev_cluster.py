@@ -160,7 +160,8 @@ class DevCluster:
         sources = Sources(Path.cwd())
         while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop.wait(), RELOAD_SECONDS)
+                async with asyncio.timeout(RELOAD_SECONDS):
+                    await self._stop.wait()
             changed = await asyncio.to_thread(sources.changed)
             if changed is None or self._stop.is_set():
                 continue
