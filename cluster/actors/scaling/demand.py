@@ -48,6 +48,7 @@ def waiting(ready: ReadyQueues, state: State) -> Steps[list[Lot]]:
             found.append(Lot(Kind.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
             found += _by_keys(lane, jobs, tables.job_keys.jobs)
+            yield  # it has looked at up to SAMPLE jobs of each of SAMPLE entries
         else:
             found.append(Lot(Kind(*lane.key), jobs))
     return found

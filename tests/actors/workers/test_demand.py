@@ -1,0 +1,23 @@
+"""What it costs the loop to tell what waits for workers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from bench.micro.leader import Leader
+from cluster.actors.scaling.demand import waiting
+from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.model import JobSpec
+
+
+async def test_others_may_run_after_each_look_at_the_keys_of_a_lane() -> None:
+    leader, tasks = Leader(), 5
+    await leader.lead()
+    keyed = KeyColumns(("customer",), [[f"c{number}" for number in range(100)]])
+    for task in range(tasks):
+        group = JobGroup(JobSpec(f"call{task}", "calls"), [b"1"] * 100)
+        leader.proposer.propose_together([(SubmitJobs([group]), None), (keyed, None)])
+    await leader.proposer.propose(SubmitJobs([]))
+    assert len([*waiting(leader.ready, leader.raft.state)]) >= tasks
+    await asyncio.gather(*leader.duties.stop(), return_exceptions=True)
