@@ -33,8 +33,8 @@ TITLES = {
 }  # fmt: skip
 _LESS = "it checks and keeps less of a job"
 _SHORTER = (
-    "its server is a program in C or Go that only hands a job on, while a node of Quorate, in "
-    "Python, checks keys and limits and has the job on disk first"
+    "its server is a program in C or Go that only hands a job on, while Quorate checks keys and "
+    "limits in Python, and each of its nodes books every start and end on these same cores"
 )
 # Which columns of a run the page has, and why another may lead there.
 REASONS = {
@@ -95,11 +95,11 @@ def _compared(rounds: Sequence[table.Round], left_out: Mapping[str, str]) -> lis
         ]
         cells = [f"**{c}**" if peer is best[at] else c for at, c in enumerate(cells)]
         lines.append(f"| {title(peer)} | {' | '.join(cells)} |")
-    ahead: dict[str, list[str]] = {}
+    ahead: dict[tuple[str, str], list[str]] = {}
     for leader, (name, *_) in zip(best, COLUMNS, strict=True):
         if not leader.server.startswith("quorate"):
-            ahead.setdefault(REASONS[name], []).append(f"{title(leader)} in {name}")
-    reasons = [f"* {', '.join(leaders)}: {reason}." for reason, leaders in ahead.items()]
+            ahead.setdefault((title(leader), REASONS[name]), []).append(name)
+    reasons = [f"* {who} in {' and '.join(names)}: {why}." for (who, why), names in ahead.items()]
     missing = [f"* Not measured: {name}, {why}." for name, why in left_out.items()]
     notes = ["**Where others lead**", "\n".join(map(_wrapped, reasons))] if reasons else []
     return ["\n".join(lines), *notes, *(["\n".join(map(_wrapped, missing))] if missing else [])]

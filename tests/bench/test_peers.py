@@ -112,9 +112,8 @@ def test_a_run_is_written_into_the_page_and_the_readme(
     assert headline == "complete 20,000 jobs/s, and start a job 4.0 ms after"
     assert headline in page.README.read_text()
     assert "| Celery 5.7 on Redis 7 | 2,000 | 500 | 20.00 | **2.00** | **4.00** | **150** |" in text
-    assert (
-        f"Celery 5.7 on Redis 7 in p50 ms, Celery 5.7 on Redis 7 in p99 ms: {page._SHORTER}."
-        in (" ".join(text.split()))
+    assert f"Celery 5.7 on Redis 7 in p50 ms and p99 ms: {page._SHORTER}." in (
+        " ".join(text.split())
     )
     assert "* Not measured: awa, no wheel." in text
     assert text.partition(page.KEPT)[2] == by_hand
