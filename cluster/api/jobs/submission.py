@@ -188,6 +188,8 @@ async def submit_admitted(
 ) -> Submitted:
     """Create the jobs of all groups in one command, which others may share where they are few."""
     wanted = wanted_by(groups)
+    if len(groups) > PART_JOBS:
+        await asyncio.sleep(0)  # they have just been counted for their admission, too
     quotas = quotas_of(services, wanted, sum(wanted.values()))
     if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
