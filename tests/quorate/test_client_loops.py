@@ -164,8 +164,10 @@ class Outage(Transport):
 @pytest.mark.parametrize("status", [0, 503])  # the asked node has died, or the leader behind it
 @pytest.mark.parametrize(("retry_seconds", "away_seconds"), [(2, 0.5), (10, 5), (None, 20)])
 def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
-    retry_seconds: float | None, away_seconds: float, status: int
+    retry_seconds: float | None, away_seconds: float, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Other tests may have left this process looking like a web server, which is less patient.
+    monkeypatch.setattr("quorate.connection.patience.serves_web", lambda: False)
     short, long = Outage(retry_seconds, away_seconds, status), Outage(retry_seconds, 35, status)
     assert run_virtual(short.request("GET", "/v1/jobs/1", answer_seconds=30)).status == 200
     assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.patience_seconds
