@@ -10,12 +10,14 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from ..client import Client
 from ..errors import Conflict, NotFound, QuorateError, Unavailable
 from ..resources.backups import check
+from .output import complain
 
 FIRST_SECONDS, LONGEST_SECONDS = 30.0, 600.0  # of a round; each is twice as long as the last one
 LOG_BYTES_MAX = 512 << 20  # of a round
@@ -26,43 +28,61 @@ FIRST, LAST = "first.tar", "last.tar"
 Judge = Callable[[Path], Awaitable[bool]]  # a round; False: the rest need not be looked at
 
 
-async def follow(client: Client, seconds: float, scratch: Path, judge: Judge) -> None:
-    """For so long; `judge` is given each round while the next one is gathered. Raises Unavailable
+async def follow(
+    client: Client,
+    seconds: float,
+    scratch: Path,
+    judge: Judge,
+    judge_past: Callable[[], Awaitable[bool]] | None = None,
+) -> None:
+    """For so long; `judge` is given each round while the next one is gathered. `judge_past` is
+    called once the first backup is there, so that the past leads as far as that. Raises Unavailable
     if no node can be read from for a minute."""
-    ends, length, number = time.monotonic() + seconds, FIRST_SECONDS, 0
-    judging: asyncio.Future[bool] | None = None
-    before: Path | None = None
-    while (left := ends - time.monotonic()) > 0:
-        number += 1
+    ends, length, before = time.monotonic() + seconds, FIRST_SECONDS, None
+    has_begun = asyncio.Event()
+
+    async def past() -> bool:
+        await has_begun.wait()
+        return judge_past is None or await judge_past()
+
+    judging: asyncio.Future[bool] = asyncio.ensure_future(past())
+    for number in count(1):
+        left = ends - time.monotonic()
+        if before is not None and left <= 0:
+            break
         folder = scratch / str(number)
         folder.mkdir()
         if before is not None:
             os.link(before / LAST, folder / FIRST)
-        gathering = asyncio.ensure_future(Round(client, folder).gather(min(left, length)))
+        round_ = Round(client, folder, has_begun, judging)
+        gathering = asyncio.ensure_future(round_.gather(min(left, length)))
         try:
-            while not gathering.done():
-                await asyncio.wait({gathering, judging or gathering}, return_when="FIRST_COMPLETED")
-                if judging is not None and judging.done():
-                    if not judging.result():
-                        return
-                    judging = None
+            both: set[asyncio.Future[Any]] = {gathering, judging}
+            await asyncio.wait(both, return_when="FIRST_COMPLETED")
+            has_begun.set()  # The past is worth judging even where nothing can be followed.
+            if not await judging:
+                return
             await gathering
         finally:
             gathering.cancel()
-        if judging is not None and not await judging:
-            return
+            await asyncio.gather(gathering, return_exceptions=True)
         judging, before = asyncio.ensure_future(judge(folder)), folder
         length = min(2 * length, LONGEST_SECONDS)
-    if judging is not None:
-        await judging
+    await judging
 
 
 class Round:
-    """Fills a folder, in which there may be the first backup already."""
+    """Fills a folder, in which there may be the first backup already; `has_begun` is set once it
+    is. It lasts as long as `judging` does, since nodes keep their log for nobody who pauses."""
 
-    def __init__(self, client: Client, folder: Path) -> None:
+    def __init__(
+        self, client: Client, folder: Path, has_begun: asyncio.Event, judging: asyncio.Future[bool]
+    ) -> None:
         self._client = client
         self._folder = folder
+        self._has_begun = has_begun
+        self._judging = judging
+        self._began = 0  # the entry of the first backup; it outlasts `_forget`
         self._files = 0
         self._reached = 0  # the last entry that was told
         self._wanted: int | None = None  # that of the last backup
@@ -104,6 +124,13 @@ class Round:
             await node.backups.save(first, consistency="stale")
         if not self._reached:
             self._reached = (await asyncio.to_thread(check, first))["index"]
+            if 0 < self._began < self._reached:
+                complain(
+                    f"entries {self._began + 1} to {self._reached} were not followed: the nodes no "
+                    "longer had them. Rehearse again to have them applied"
+                )
+            self._began = self._reached
+            self._has_begun.set()
         self._files += 1
         path = self._folder / f"log-{self._reached + 1:020d}-{self._files:016x}.kept"
         saving: asyncio.Future[dict[str, Any]] | None = None
@@ -111,7 +138,8 @@ class Round:
         try:
             async for reached in telling:
                 self._reached = reached
-                is_over = time.monotonic() >= ends or path.stat().st_size > LOG_BYTES_MAX
+                is_due = time.monotonic() >= ends and self._judging.done()
+                is_over = is_due or path.stat().st_size > LOG_BYTES_MAX
                 if is_over and saving is None and self._wanted is None:
                     saving = asyncio.ensure_future(node.backups.save(last, consistency="stale"))
                 if saving is not None and saving.done():

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,8 @@ from .progress import doing
 if TYPE_CHECKING:
     from ..client import Client
 
+    Work = Callable[[Client], Coroutine[Any, Any, Any]]
+
 
 # At least some: what a node keeps for itself begins with its last snapshots, of which a backup is
 # one. An hour, where that is not more than LOG_BYTES_MAX: under load it is gigabytes.
@@ -32,7 +35,7 @@ TRIES = 5  # to get a log that leads as far as what it is held against
 def add(parser: argparse.ArgumentParser) -> None:
     """Declares the command."""
     command(parser, run_rehearse, HEEDED)
-    text = "then follow the log while it grows, for so long: 1h"
+    text = "also follow the log while it grows, for so long: 1h"
     option(parser, "--for", scope="rehearse", dest="seconds", type=seconds, help=text)
     text = (
         "backups with their log, or the data folder of a node, which may run; else a node is asked "
@@ -48,24 +51,21 @@ def run_rehearse(args: argparse.Namespace) -> int:
             raise UsageError("--for follows a running cluster, and --data is what was: give one")
         return _judge(args, args.data)
     with OwnFolder("quorate-past-") as folder:
-        code, found = _rehearse(args, folder)
-        if found is not None:
-            (print_json if wants_json(args) else _show)(found)
-        if code or not args.seconds:
-            return code
-        return with_client(args, lambda client: _follow(args, client, folder))
+        if args.seconds:
+            return with_client(args, lambda client: _follow(args, client, folder))
+        return _rehearse(args, folder, partial(with_client, args))
 
 
-def _rehearse(args: argparse.Namespace, folder: Path) -> tuple[int, Any]:
+def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]) -> int:
     """The log of a large cluster has snapshots to compare with, so its nodes need not make one. In
     a young one there may be none: then a node is asked for its state, which also tells the fields
     behind another digest."""
     file, state = folder / "log.tar", folder / "state.tar"
-    marks = with_client(args, _marks)
+    marks = ask(_marks)
     code, found = 1, None
     for tried in range(TRIES):
         with doing("fetching the log"):
-            with_client(args, partial(_fetch_log, file, tried))
+            ask(partial(_fetch_log, file, tried))
         known = [f"--state={state}"] if state.exists() else []
         told = (f"--marks={json.dumps(marks)}", *known, "--", str(file))
         code, found = answer(PAST, "rehearse", *told)
@@ -75,11 +75,14 @@ def _rehearse(args: argparse.Namespace, folder: Path) -> tuple[int, Any]:
         lacks_state = not found["states"] if found["good"] else found["differs"]
         if lacks_state and not found["fields"] and not known:
             with doing("fetching the state at its end"):
-                with_client(args, partial(_fetch_state, state))
+                ask(partial(_fetch_state, state))
         elif found["good"] or not found["is_short"]:
             break
     state.unlink(missing_ok=True)
-    return code, found
+    if found is not None:
+        (print_json if wants_json(args) else _show)(found)
+        sys.stdout.flush()  # With --json, the next lines are written by other processes.
+    return code
 
 
 def _judge(args: argparse.Namespace, data: str) -> int:
@@ -91,14 +94,22 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
 
     from .following import follow
 
-    codes = []
+    codes, loop = list[int](), asyncio.get_running_loop()
+
+    def ask(work: Work) -> Any:
+        """On this loop, where Ctrl-C ends it."""
+        return asyncio.run_coroutine_threadsafe(work(client), loop).result()
+
+    async def judge_past() -> bool:
+        codes.append(await asyncio.to_thread(_rehearse, args, folder, ask))
+        return not codes[-1]
 
     async def judge(part: Path) -> bool:
         codes.append(await asyncio.to_thread(_judge, args, str(part)))
         shutil.rmtree(part)
         return not codes[-1]
 
-    await follow(client, args.seconds, folder, judge)
+    await follow(client, args.seconds, folder, judge, judge_past)
     return codes[-1]
 
 

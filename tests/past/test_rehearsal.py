@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import ANY
@@ -28,6 +30,7 @@ from quorate.cli import main as quorate
 from quorate.cli import rehearsal
 from quorate.cli.following import follow
 from quorate.client import Client
+from quorate.errors import Conflict
 from quorate.resources.backups import Backups
 from quorate.testing import local_node
 from quorate.wire.kept_log import MAGIC, record
@@ -223,3 +226,51 @@ def test_a_log_to_follow_and_one_that_was_do_not_go_together(
 ) -> None:
     assert quorate(["rehearse", "--for", "1h", "--data", "x"]) == 2
     assert "give one" in capsys.readouterr().err
+
+
+async def test_following_goes_on_where_the_first_pass_has_ended(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """The cluster does not wait while its past is applied, which takes minutes for a large one."""
+    answer, meanwhile = rehearsal.answer, list[int]()
+    async with local_node() as url, Client(url) as client:
+
+        async def work() -> None:
+            for _ in range(5):
+                await client.submit("send")
+            meanwhile.append((await client.cluster())["applied_index"])
+
+        def slow(*arguments: str) -> tuple[int, object]:
+            asyncio.run_coroutine_threadsafe(work(), loop).result()
+            return answer(*arguments)
+
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(rehearsal, "answer", slow)
+        await client.submit("send")
+        words = ["rehearse", "--for", "0.01s", "--nodes", url, "--json"]
+        assert await asyncio.to_thread(quorate, words) == 0
+    past, followed = map(json.loads, capfd.readouterr().out.splitlines())
+    assert followed["first"] <= past["last"]
+    assert followed["last"] >= meanwhile[-1]
+
+
+async def test_entries_that_were_gone_before_they_were_read_are_named(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    follow_log, asked = Backups.follow_log, list[int]()
+
+    async def too_late(self: Backups, path: Path, after: int) -> AsyncIterator[int]:
+        asked.append(after)
+        if len(asked) == 1:
+            async with Client(url) as client:
+                await client.submit("send")
+            raise Conflict("the log went on")
+        async with aclosing(follow_log(self, path, after)) as told:
+            async for reached in told:
+                yield reached
+
+    monkeypatch.setattr(Backups, "follow_log", too_late)
+    async with local_node() as url:
+        words = ["rehearse", "--for", "0.01s", "--nodes", url]
+        assert await asyncio.to_thread(quorate, words) == 0
+    assert f"entries {asked[0] + 1} to {asked[1]} were not followed" in capfd.readouterr().err
