@@ -219,7 +219,10 @@ class Function:
                         await self._live.turn(answer.number)
                 return answer
             if answer.code in FULL:
-                await asyncio.sleep(FULL_PAUSE_SECONDS)
+                if said.kind == "call":  # the jobs that have the room may need this slot
+                    await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
+                else:  # a result would be lost if the function left
+                    await asyncio.sleep(FULL_PAUSE_SECONDS)
                 continue
             if answer.code == "again":  # something else that was said with it was refused
                 continue

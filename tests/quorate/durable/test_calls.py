@@ -192,3 +192,28 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
             names = [each.name async for each in red.jobs.iterate()]
             assert names == ["book", "buy"]
         await app.close()
+
+
+@pytest.mark.parametrize("patience", [Patience(), LEAVES], ids=["stays", "leaves"])
+async def test_calls_wait_for_room_without_the_slot_that_would_make_it(
+    app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: Patience
+) -> None:
+    monkeypatch.setattr("quorate.durable.function.FULL_PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr(Store, "patience", patience)
+    await app.client.queues.change("default", jobs_max=2)
+    runs: list[int] = []
+
+    @app.task()
+    async def double(number: int) -> int:
+        runs.append(number)
+        return 2 * number
+
+    @app.task()
+    async def spread(ctx: Context) -> list[int]:
+        if ctx.attempt == 1:
+            await double.submit_many([8, 9])  # now the queue is full
+        return await asyncio.gather(*(ctx.call(("n", n), double, n) for n in range(7)))
+
+    async with Worker(app, slots=1):
+        assert await (await spread.submit()).result(30) == [0, 2, 4, 6, 8, 10, 12]
+    assert sorted(runs) == [*range(7), 8, 9]
