@@ -4,39 +4,56 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+
+class Quota(NamedTuple):
+    """What a request takes of one. `room` says how many more the state has room for, and raises if
+    they are fewer than `wanted`."""
+
+    name: str
+    wanted: int
+    room: Callable[[], int]
 
 
 class UnderWay:
     """What requests on their way into the log take of quotas, as the state does not count it yet.
-    Where there is not room for all, later ones wait until earlier ones are in the state."""
+    Where there is not room for all, later ones wait until earlier ones are in the state. Each takes
+    all of its quotas or none, so that no two wait for each other."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
         self._ended = asyncio.Event()
 
     @asynccontextmanager
-    async def booked(self, quota: str, count: int, room: Callable[[], int]) -> AsyncIterator[None]:
-        """`room`: how many more the state has room for; it raises if they are less than `count`."""
-        while not self.book(quota, count, room):
+    async def booked(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
+        """Who has booked something already must not wait here: he may wait for himself."""
+        while not self.book(quotas):
             self._ended.clear()
             await self._ended.wait()
         try:
             yield
         finally:
-            self.end(quota, count)
+            self.end(quotas)
 
-    def book(self, quota: str, count: int, room: Callable[[], int]) -> bool:
+    def has_room(self, quotas: Sequence[Quota]) -> bool:
         """False where earlier ones have to end first."""
-        if room() < self._counts[quota] + count:
+        return all(room() >= self._counts[name] + wanted for name, wanted, room in quotas)
+
+    def book(self, quotas: Sequence[Quota]) -> bool:
+        """If it `has_room`."""
+        if not self.has_room(quotas):
             return False
-        self._counts[quota] += count
+        for name, wanted, _ in quotas:
+            self._counts[name] += wanted
         return True
 
-    def end(self, quota: str, count: int) -> None:
+    def end(self, quotas: Sequence[Quota]) -> None:
         """Of what was booked."""
-        self._counts[quota] -= count
-        if not self._counts[quota]:
-            del self._counts[quota]
-        self._ended.set()
+        for name, wanted, _ in quotas:
+            self._counts[name] -= wanted
+            if not self._counts[name]:
+                del self._counts[name]
+            self._ended.set()

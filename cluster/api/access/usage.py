@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from typing import NamedTuple
 
 from aiohttp import web
 
 from cluster.actors.payloads.data_keys import NO_TENANT
+from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO, Principal, prefix_of
 from cluster.api.errors import ProblemError
@@ -42,37 +42,16 @@ def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) 
     )
 
 
-class JobsQuota(NamedTuple):
-    """How many jobs a tenant or a queue may have pending, for `count` that are about to be."""
-
-    name: str
-    jobs: int
-    room: Callable[[], int]
-
-
-def jobs_quota(services: Services, count: int) -> JobsQuota | None:
-    """Of who asks; None where he may have any number. Its `room` raises ProblemError if there is
-    not enough."""
-    tenant = WHO.get().tenant
-    maximum = views.tenant(services.raft.state, tenant).jobs_max if tenant else 0
+def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
+    """For so many more pending jobs of a tenant; None where he may have any number."""
+    maximum = views.tenant(services.raft.state, who.tenant).jobs_max
 
     def room() -> int:
-        if (has := pending(services, tenant)) + count > maximum:
-            raise _exceeded("jobs", maximum, f"{has} are pending")
+        if (has := pending(services, who.tenant)) + count > maximum:
+            raise _exceeded("jobs", maximum, f"{has} are pending", who)
         return maximum - has
 
-    return JobsQuota(f"jobs {tenant}", count, room) if maximum else None
-
-
-@asynccontextmanager
-async def room_for_jobs(services: Services, count: int) -> AsyncIterator[None]:
-    """For who is about to make jobs wait. Raises ProblemError if a tenant would have too many."""
-    quota = jobs_quota(services, count)
-    if quota is None:
-        yield
-        return
-    async with services.under_way.booked(*quota):
-        yield
+    return Quota(f"jobs {who.tenant}", count, room) if maximum else None
 
 
 @asynccontextmanager
@@ -89,7 +68,7 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
     if not maximum:
         yield
         return
-    async with services.under_way.booked(f"schedules {tenant}", 1, room):
+    async with services.under_way.booked([Quota(f"schedules {tenant}", 1, room)]):
         yield
 
 

@@ -3,15 +3,16 @@ be it one job, a batch or a run of a schedule."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 
+from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import queue_problem
 from cluster.api.access.tenants import shown
-from cluster.api.access.usage import JobsQuota, jobs_quota
+from cluster.api.access.usage import jobs_quota
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.base.steps import Steps, at_once
@@ -50,31 +51,34 @@ def admit(services: Services, wanted: Mapping[str, int]) -> None:
         raise problem
 
 
-def quotas_of(services: Services, wanted: Mapping[str, int], jobs: int) -> list[JobsQuota]:
+def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[Quota]:
     """The bounds that hold also for requests which come at the same time: those that people have
-    set for queues, and that of the tenant, for all of its `jobs`. They are in one order for
-    everybody, so that no two wait for each other."""
-    own = jobs_quota(services, jobs) if WHO.get().tenant else None
+    set, for the tenant's `jobs` and for the queues in `wanted`. The bound that every queue has by
+    itself guards the memory, where a few more do no harm, so nobody pays for booking it."""
+    who, controls = WHO.get(), services.raft.state.tables.controls.queues
+    own = jobs_quota(services, who, jobs) if who.tenant and jobs else None
     quotas = [] if own is None else [own]
-    controls = services.raft.state.tables.controls.queues
-    for queue in sorted(controls.keys() & wanted.keys()) if controls else ():
-        if bound := controls[queue].jobs_max:
-            room = partial(_room, services, queue, wanted[queue], bound)
-            quotas.append(JobsQuota(f"queue {queue}", wanted[queue], room))
+    bounded: Iterable[str] = wanted
+    if services.settings.queue_jobs_max == QUEUE_JOBS_MAX:
+        named = controls.keys() & wanted.keys() if controls else ()
+        bounded = [queue for queue in named if controls[queue].jobs_max] if named else ()
+    for queue in bounded:
+        count = wanted[queue]
+        quotas.append(Quota(f"queue {queue}", count, partial(_room, services, queue, count)))
     return quotas
 
 
-@asynccontextmanager
-async def room_in(services: Services, quotas: Iterable[JobsQuota]) -> AsyncIterator[None]:
-    """For who is about to make jobs wait. Raises ProblemError if there is no room for them."""
-    async with AsyncExitStack() as rooms:
-        for quota in quotas:
-            await rooms.enter_async_context(services.under_way.booked(*quota))
-        yield
+def room_for_jobs(
+    services: Services, jobs: int, wanted: Mapping[str, int] | None = None
+) -> AbstractAsyncContextManager[None]:
+    """For who is about to give the tenant so many more pending `jobs`. Raises ProblemError if there
+    is no room. `wanted` counts those that are submitted or moved to each queue. What comes back, by
+    a retry, an undo or a rollback, was accepted once, and no queue refuses it."""
+    return services.under_way.booked(quotas_of(services, jobs, wanted or {}))
 
 
-def _room(services: Services, queue: str, count: int, maximum: int) -> int:
-    pending = views.pending_in_queue(services.raft.state, queue)
+def _room(services: Services, queue: str, count: int) -> int:
+    pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
     if pending + count > maximum:
         raise _full(queue, pending, count, maximum)
     return maximum - pending
@@ -88,15 +92,18 @@ def _problem(services: Services, queue: str, count: int) -> ProblemError | None:
     if overload.stage == STAGE_MAX:
         text = "the cluster has too much to do, and takes no new jobs for a while"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
-    state, maximum = services.raft.state, services.settings.queue_jobs_max
-    pending = views.pending_in_queue(state, queue)
+    pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
     if services.vitals.memory.is_warned and (reason := _shortage(services, queue, pending + count)):
         return ProblemError("memory_full", f"{reason}; nothing was applied")
+    return None if pending + count <= maximum else _full(queue, pending, count, maximum)
+
+
+def _maximum(services: Services, queue: str) -> int:
+    maximum = services.settings.queue_jobs_max
     if maximum == QUEUE_JOBS_MAX:
         maximum = min(maximum, services.vitals.queue_jobs_max)
-    bound = views.control(state, "queue", queue).jobs_max
-    maximum = min(maximum, bound) if bound else maximum
-    return None if pending + count <= maximum else _full(queue, pending, count, maximum)
+    bound = views.control(services.raft.state, "queue", queue).jobs_max
+    return min(maximum, bound) if bound else maximum
 
 
 def _full(queue: str, pending: int, count: int, maximum: int) -> ProblemError:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import contextmanager
 
 from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import NO_TENANT
+from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.queues import apart
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.codec import BodyDecoder
-from cluster.api.jobs.admission import admit, wanted_by
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.intake import callback_of, group_alone
 from cluster.api.jobs.links import LOOKS_MAX, with_known_jobs
 from cluster.api.jobs.lookup import find_job, parse_job_id
@@ -55,17 +55,16 @@ REFUSED = {
 _read = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
-async def call_of(services: Services, queue: str, move: wire.Move, rooms: AsyncExitStack) -> Call:
-    """What the log is told of a call by a job in this queue. Until then `rooms` keep a place for
-    the new one. Raises ProblemError."""
+async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
+    """What the log is told of a call by a job in this queue, and what is to be booked for the new
+    job until then. Raises ProblemError."""
     with as_job(services, queue, parse_job_id(move.job_id)):
         try:
             command = await _command(services, move)
         except ProblemError as problem:  # the function hears nothing else of it
             where = (problem.pointer or "").removeprefix("/job").removeprefix("/")
             raise ProblemError(problem.code, f"{where}: {problem.detail}".lstrip(": ")) from None
-        await rooms.enter_async_context(room_for_jobs(services, 1))
-        return command
+        return command, quotas_of(services, 1, wanted_by(command.groups))
 
 
 @contextmanager
@@ -116,9 +115,9 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
         if caller is None:
             return refused(Rejected.STALE_ATTEMPT)
         try:
-            async with AsyncExitStack() as rooms:
-                command = await call_of(services, caller.kind.spec.queue, move, rooms)
-                command = replace(command, end=await _end_of_holder(services, command))
+            command, quotas = await call_of(services, caller.kind.spec.queue, move)
+            command = replace(command, end=await _end_of_holder(services, command))
+            async with services.under_way.booked(quotas):
                 result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)

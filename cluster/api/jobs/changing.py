@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.api.access.rights import SUBMIT_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.jobs.admission import admit
+from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.intake import due_ms
 from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import answer, find_job, parse_job_id
@@ -102,8 +102,8 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     expected = _version_asked(call.request)
     old = await find_job(services, job_id)  # nobody changes what is not for them
     changes = retry_command(services, [], said).changes
-    if changes.queue is not None:
-        admit(services, {changes.queue: 1})
+    wanted = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
+    admit(services, wanted)
     times = JobRequest(delay_seconds=said.delay_seconds, run_at=said.run_at)
     is_told = _says_needs(said)
     keys = _needs(said, old) if is_told else None
@@ -115,12 +115,12 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     moved = said.delay_seconds is not None or said.run_at is not None
     require_level(services.raft.feature_level, SHARING, "changing jobs needs")
     now_ms = services.clock.now_ms()
-    result = await services.proposer.propose(
-        ChangeJob(
-            job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
-            keys, is_told and keys is None, expected, notes,
-        )
+    command = ChangeJob(
+        job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
+        keys, is_told and keys is None, expected, notes,
     )  # fmt: skip
+    async with room_for_jobs(services, 0, wanted):
+        result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
         if result in REFUSED:
             raise ProblemError("conflict", f"{REFUSED[result]}; nothing was changed")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
@@ -90,17 +89,17 @@ def submit_few(services: Services, few: FewJobs) -> Submitting:
     was done."""
     wanted = wanted_by(few.groups)
     admit(services, wanted)
-    quotas = quotas_of(services, wanted, sum(wanted.values()))
+    quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas:
         return _propose(services, few)
-    with ExitStack() as booked:
-        for quota in quotas:
-            if not services.under_way.book(*quota):  # which the ordinary server waits for
-                raise ProblemError("quota_exceeded", "others have to end first")
-            booked.callback(services.under_way.end, quota.name, quota.jobs)
+    if not services.under_way.book(quotas):  # which the ordinary server waits for
+        raise ProblemError("quota_exceeded", "others have to end first")
+    try:
         future = _propose(services, few)
-        end = booked.pop_all().close
-    future.add_done_callback(lambda _: end())
+    except BaseException:
+        services.under_way.end(quotas)
+        raise
+    future.add_done_callback(lambda _: services.under_way.end(quotas))
     return future
 
 

@@ -14,9 +14,9 @@ from cluster.api.access.decryption import plain
 from cluster.api.access.queues import only_own, require_queue
 from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import own
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, outcome_unknown, refusal
 from cluster.api.http.client_left import while_connected
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import DoneError, NotHereError
 from cluster.api.jobs.intake import (
     check_payload,

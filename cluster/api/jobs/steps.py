@@ -10,6 +10,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Raw
 from msgspec.structs import replace
 
+from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import CONTENTS, REPORT
@@ -20,7 +21,7 @@ from cluster.api.jobs.calls import as_job, call_again, call_of, refused
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.past_steps import first_again, function_of
-from cluster.api.jobs.submission import propose
+from cluster.api.jobs.submission import NO_ROOM, propose
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.durable import records
@@ -84,21 +85,39 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     worker_id = 0 if said.worker_id is None else parse_worker_id(said.worker_id)
     booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(said.moves)
     faulty = set[int]()  # jobs of which a move was refused: see the reducer
-    now_ms = services.raft.now_ms
+    codes, now_ms = list[int](), services.raft.now_ms
+
+    async def propose_so_far() -> None:
+        moves = [says for _, says in booked[len(codes) :]]
+        told = await _book(services, worker_id, moves)
+        faulty.update(says.job_id for says, code in zip(moves, told, strict=True) if code)
+        codes.extend(told)
+        await rooms.aclose()
+
     async with AsyncExitStack() as rooms:
         for place, move in enumerate(said.moves):
-            if (job_id := parse_job_id(move.job_id)) in faulty:
+            # A call is judged also behind a refusal. Else, of a thousand that find no room, all but
+            # the first would come again at once, a thousand times.
+            if (job_id := parse_job_id(move.job_id)) in faulty and move.kind != "call":
                 answers[place] = refused(Rejected.AFTER_REFUSED)
                 continue
             try:
-                command, pause_ms = await _prepared(services, job_id, move, now_ms, rooms)
+                command, pause_ms, quotas = await _prepared(services, job_id, move, now_ms)
+                if quotas:
+                    if not services.under_way.has_room(quotas):
+                        await propose_so_far()  # or it may wait for room that it holds itself
+                    await rooms.enter_async_context(services.under_way.booked(quotas))
             except ProblemError as problem:
-                answers[place] = wire.MoveAnswer(problem.code, problem.detail)
-                faulty.add(job_id)
+                if problem.code not in NO_ROOM or not _is_booked(services, job_id, move):
+                    answers[place] = wire.MoveAnswer(problem.code, problem.detail)
+                    faulty.add(job_id)
+                continue
+            if job_id in faulty:
+                answers[place] = refused(Rejected.AFTER_REFUSED)
                 continue
             answers[place] = wire.MoveAnswer(seconds=pause_ms / 1000)
             booked.append((place, command))
-        codes = await _book(services, worker_id, [move for _, move in booked])
+        await propose_so_far()
     saved = dict[int, list[int]]()  # by job, the places of what has ended
     for (place, says), code in zip(booked, codes, strict=True):
         if code == Rejected.JOB_OVER:
@@ -109,6 +128,13 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
             saved.setdefault(says.job_id, []).append(place)
     _number(services, saved, answers)
     return wire.MovesAnswer(answers)
+
+
+def _is_booked(services: Services, job_id: int, move: wire.Move) -> bool:
+    """By an earlier request, whose answer was lost. The job that it has called may have taken the
+    last room, and a function that is refused calls another one later."""
+    row = services.raft.state.tables.functions.find(job_id)
+    return row is not None and row.attempt == move.attempt and move.number <= row.said
 
 
 def _number(
@@ -151,9 +177,9 @@ async def _book(services: Services, worker_id: int, moves: list[Says]) -> list[i
 
 
 async def _prepared(
-    services: Services, job_id: int, move: wire.Move, now_ms: int, rooms: AsyncExitStack
-) -> tuple[Says, int]:
-    """As `_command`. Raises ProblemError for what cannot be booked."""
+    services: Services, job_id: int, move: wire.Move, now_ms: int
+) -> tuple[Says, int, Sequence[Quota]]:
+    """As `_command`, and the room that it needs. Raises ProblemError for what cannot be booked."""
     job = wait_reasons.live_row(services.raft.state, job_id)
     if job is None or not WHO.get().sees(job.kind.spec.queue):
         raise ProblemError("unknown_job", "no such job runs")
@@ -164,11 +190,12 @@ async def _prepared(
         raise ProblemError("payload_too_large", told)
     spec = job.kind.spec
     if move.kind == "call":
-        return await call_of(services, spec.queue, move, rooms), 0
+        called, quotas = await call_of(services, spec.queue, move)
+        return called, 0, quotas
     with as_job(services, spec.queue, job_id):
         if move.question is not None:
             questions.require_askable(services, move.question)
-        return _command(services, now_ms, job_id, spec.retry, move)
+        return *_command(services, now_ms, job_id, spec.retry, move), ()
 
 
 def _command(

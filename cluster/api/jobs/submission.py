@@ -19,7 +19,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.queues import apart, request_key_of
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, refusal
-from cluster.api.jobs.admission import admit, quotas_of, room_in, wanted_by
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.keys import Said, beside_jobs
 from cluster.api.jobs.links import submit_linked
 from cluster.api.jobs.unique_keys import give_to_tasks
@@ -190,11 +190,11 @@ async def submit_admitted(
     wanted = wanted_by(groups)
     if len(groups) > PART_JOBS:
         await asyncio.sleep(0)  # they have just been counted for their admission, too
-    quotas = quotas_of(services, wanted, sum(wanted.values()))
+    quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
-        async with room_in(services, quotas):
+        async with services.under_way.booked(quotas):
             return await _create(services, [*map(apart, groups)], key, keys, steps)
     except ProblemError as problem:
         if (answered := await recall_full(services, key, problem)) is None:

@@ -11,7 +11,7 @@ from cluster.api.access.queues import require_queue
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.admission import admit, quotas_of, room_in
+from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.intake import ms, payload_of, priority_of
 from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.submission import propose
@@ -50,7 +50,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     admit(call.services, wanted)
     waiting_before = waiting(schedule)
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
-    async with room_in(call.services, quotas_of(call.services, wanted, 1)):
+    async with room_for_jobs(call.services, 1, wanted):
         result = await propose(call.services, command)
     assert isinstance(result, Fired)
     if result.job_id:

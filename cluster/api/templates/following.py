@@ -17,9 +17,9 @@ from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import keys_apart, only_own, queue_problem, unique_key_of
 from cluster.api.access.tenants import shown
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.codec import encode_json
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.key_texts import shown_key, stored_key
 from cluster.api.jobs.lookup import kinds_of, live_ids
 from cluster.api.jobs.submission import propose

@@ -11,9 +11,9 @@ from cluster.actors.proposals.signing import one_entry
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import find_job
 from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose

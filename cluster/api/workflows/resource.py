@@ -18,7 +18,7 @@ from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.client_left import while_connected
-from cluster.api.jobs.admission import admit, quotas_of, room_in
+from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.links import require_links
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, find_job
@@ -84,7 +84,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     try:
         wanted = Counter(plan.spec.queue for plan in plans if plan.has_job)
         admit(services, wanted)
-        async with room_in(services, quotas_of(services, wanted, len(plans))):
+        async with room_for_jobs(services, len(plans), wanted):
             result = await propose(services, command)
     except ProblemError as problem:
         if (answered := await recall_full(services, key, problem)) is None:

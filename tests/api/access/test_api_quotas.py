@@ -202,3 +202,15 @@ async def test_everybody_may_submit_so_often_a_minute(
     more = b'{"submissions_per_minute":null}'
     assert (await ask(more, "/v1/tenants/default", key, "PUT"))[0] == 200
     assert (await ask(b'{"name":"t"}', "/v1/jobs", key))[0] == 201
+
+
+async def test_a_tenant_above_its_quota_may_do_what_adds_no_jobs(tenants: Tenants) -> None:
+    expiring = {"name": "t", "queue_timeout_seconds": 1}
+    dead = (await tenants("red", "POST", "/v1/jobs", expiring)).json["id"]
+    tenants.api.node.clock.advance(2_000)
+    waiting = (await tenants("red", "POST", "/v1/jobs", {"name": "t"})).json["id"]
+    replayed = await tenants("red", "POST", "/v1/dlq/replay", {"ids": [dead]})
+    await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 1})
+    assert (await tenants("red", "PATCH", f"/v1/jobs/{waiting}", {"queue": "web"})).status == 200
+    assert (await tenants("red", "POST", f"/v1/undo/{replayed.json['undo']}", {})).status == 200
+    assert (await tenants.get("red", f"/v1/jobs/{dead}"))["status"] == "failed"

@@ -10,7 +10,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.queues import require_asked
 from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import room_for_jobs
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.dead_letters import groups as failures
 from cluster.api.jobs.dead_letters.groups import filter_of
 from cluster.api.jobs.dead_letters.models import DeadLettersQuery

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from cluster.actors.services import Services
 from cluster.actors.slices import Slices
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.usage import room_for_jobs
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import filter_of, find_job, page, unknown_job
 from cluster.api.jobs.many.selection import (
