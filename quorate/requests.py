@@ -93,7 +93,7 @@ class SubmitOptions(NeedsOptions, total=False):
     outbox: Any  # the user's database connection, whose transaction decides; see `quorate.outbox`
 
 
-class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True):
+class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """One job as POST /v1/jobs takes it."""
 
     name: str
@@ -126,6 +126,10 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True):
     on_success: Any = None
     on_failure: Any = None
     traceparent: str | None = None
+
+    def _is_for(self, parameter: str) -> None:
+        """Its payload is the value of this one. That is no field, as it is not sent."""
+        vars(self)["parameter"] = parameter
 
     def to_json(self) -> bytes:
         """The JSON text of this request."""
@@ -331,7 +335,21 @@ def _successor(name: str, value: Any) -> JobRequest:
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"{name} takes a task, task.job(payload) or the name of a task")
-    return request
+    return _with_object(name, request)
+
+
+def _with_object(name: str, request: JobRequest) -> JobRequest:
+    """The cluster adds the field `job` to the payload, so a single value goes by its name."""
+    if request.payload is msgspec.UNSET or payloads.encode(request.payload).lstrip()[:1] == b"{":
+        return request
+    parameter = vars(request).get("parameter", "job")
+    if parameter == "job":
+        raise PayloadInvalid(
+            f"{name}: the payload of {request.name} must be an object, as it gets the field `job`: "
+            "give a dict, or give the function a further parameter `job: quorate.EndedJob`"
+        )
+    payload = msgspec.Raw(payloads.encode({parameter: request.payload}))
+    return msgspec.structs.replace(request, payload=payload)
 
 
 def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:

@@ -119,7 +119,12 @@ class Task(Undoable, Generic[R]):
         `submit`, but that a parameter `job: EndedJob` is left to the cluster."""
         if self.outbox is not None:
             raise TypeError("write submit_many([task.job(...)], outbox=connection)")
-        return self._call(args, kwargs, self.signature().check_early)
+        signature = self.signature()
+        request = self._call(args, kwargs, signature.check_early)
+        # A parameter that may be an object would get all that a successor is told.
+        if signature.names and not (signature.is_named or signature.is_told_alone):
+            request._is_for(signature.names[0])
+        return request
 
     def request(self, payload: Any, options: Mapping[str, Any]) -> JobRequest:
         """A request with a payload as it is. PayloadInvalid unless the function can take it."""

@@ -250,7 +250,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     returns = (*typing.get_args(whole.returns), Any)[0] if whole.returns else None
     return Signature(
         None, binding.read, binding.check, binding.check, returns, whole.names, positional=1,
-        read_all=binding.read_all,
+        is_told_alone=binding.takes_object, read_all=binding.read_all,
     )  # fmt: skip
 
 

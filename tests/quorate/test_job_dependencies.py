@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import msgspec
 import pytest
 
-from quorate import EndedJob, PayloadInvalid, Scheduler
+from quorate import Batch, Context, EndedJob, PayloadInvalid, Scheduler, Worker
 from quorate.requests import job_request
-from quorate.testing import run_task
+from quorate.testing import local_node, run_task
 
 
 def wire(request: Any) -> Any:
@@ -77,3 +78,56 @@ def test_what_cannot_follow_is_refused() -> None:
     for wrong in (17, [17]):
         with pytest.raises(TypeError, match="depends_on takes handles of jobs or their ids"):
             job_request("t", None, {"depends_on": wrong})
+
+
+async def test_a_successor_with_one_parameter_gets_its_value() -> None:
+    """It need not take the job that has ended, and then its payload would be no object."""
+    async with local_node() as url:
+        app, got = Scheduler(url), asyncio.Queue[object]()
+        await app.client.upgrade()
+
+        @app.task()
+        async def refund(order: int | None, ctx: Context) -> None:
+            got.put_nowait(order)
+
+        @app.task(batch=Batch(size=1))
+        async def thank(people: list[str]) -> None:
+            got.put_nowait(people)
+
+        @app.task(on_failure=refund.job(7), max_retries=0)
+        async def ship(order: int) -> None:
+            raise RuntimeError("nothing in stock")
+
+        async with Worker(app):
+            await ship.submit(1)
+            assert await got.get() == 7
+            await ship.submit(1, on_failure=refund.job(None, on_success=thank.job("ann")))
+            assert [await got.get(), await got.get()] == [None, ["ann"]]
+        await app.close()
+
+
+def test_a_request_that_has_been_a_successor_is_submitted_as_before() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task()
+    async def refund(order: int) -> None: ...
+
+    request = refund.job(7)
+    assert wire(refund.job(8, on_failure=request))["on_failure"]["payload"] == {"order": 7}
+    assert wire(request)["payload"] == 7
+
+
+def test_a_value_that_would_not_reach_its_parameter_is_refused_with_the_cure() -> None:
+    """The first would get the whole object for its order."""
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task()
+    async def refund(order: Any) -> None: ...
+
+    @app.task()
+    async def again(job: int) -> None: ...
+
+    for request in (refund.job(7), again.job(7), job_request("other", 7, {})):
+        with pytest.raises(PayloadInvalid, match=r"on_failure: .*`job: quorate.EndedJob`"):
+            refund.job(1, on_failure=request)
+    assert wire(refund.job(1, on_failure=refund.job({"a": 1})))["on_failure"]["payload"] == {"a": 1}
