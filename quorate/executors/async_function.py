@@ -15,6 +15,7 @@ from ..payloads import LARGE_BYTES, Decoder
 from ..tasks import Task
 from ..wire.parsing.payload import ALONE, MARK_BYTES
 from .base import Executor, Tools
+from .measuring import OnLoop
 
 
 class AsyncFunction(Executor):
@@ -30,6 +31,8 @@ class AsyncFunction(Executor):
         self.ends_alike = signature.context is None
         is_simple = signature.context is None and _takes_value(self._function)
         self._read_one = signature.read_one if is_simple else None
+        if tools.measures:
+            self._function = _measured(self._function)
         if self._read_one is not None and _is_plain(self._read_one):
             self.direct = self._read_one, self._function
 
@@ -58,6 +61,10 @@ class AsyncFunction(Executor):
             return await self._function(**arguments)
         finally:
             end_child(sys.exception())
+
+
+def _measured(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    return lambda *args, **kwargs: OnLoop(function(*args, **kwargs))
 
 
 def _is_plain(read: Decoder) -> bool:

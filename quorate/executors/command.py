@@ -22,6 +22,7 @@ from ..context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
 from . import confinement
 from .base import Executor, JobLimits, Tools, confinement_of, read_payload
+from .measuring import peak_of_child
 from .process_group import ProcessGroup, signal_group
 
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output
@@ -123,7 +124,7 @@ class Command(Executor):
         exit_code = await process.end()  # also after a normal end: children may be left
         self._tools.ended(process.group)
         if self._tools.measures:
-            context.has_used(process.cpu_us, 0)  # its peak would be that of this worker, if higher
+            context.has_used(process.cpu_us, peak_of_child(process.most_kib))
         await process.close()
         out.close()
         err.close()

@@ -1,20 +1,23 @@
-"""What jobs use: the CPU time of their thread, or that and the memory of their process.
+"""What jobs use: the CPU time of their steps on the event loop, of their thread, or of their
+process.
 
-Jobs on the event loop share it with all others, and nobody can tell what each of them has used.
+Memory belongs to a process, so it is told only of jobs that have one for themselves.
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from ..context import CURRENT
 
 KIB = 1024
+# Telling a measure takes worker and cluster longer than a job that does next to nothing.
+TOLD_NS_MIN = 100_000
 
 
 class ProcessMeter:
@@ -50,6 +53,13 @@ def _peak_bytes() -> int:
     return 0
 
 
+def peak_of_child(most_kib: int) -> int:
+    """In bytes, of what `wait4` says; 0: not known. A child begins with the peak of whoever started
+    it, so only a higher one is its own."""
+    own = _peak_bytes()
+    return most_kib * KIB if 0 < own < most_kib * KIB else 0
+
+
 def in_thread(function: Callable[[], Any]) -> Any:
     """Calls a function in the thread that a job has, and tells what it used there."""
     began_ns = time.thread_time_ns()
@@ -57,3 +67,48 @@ def in_thread(function: Callable[[], Any]) -> Any:
         return function()
     finally:
         CURRENT.get()().has_used((time.thread_time_ns() - began_ns) // 1000, 0)
+
+
+class OnLoop(Generator[Any, Any, Any]):
+    """Awaits something of a job, and tells the CPU time of its steps. Others have the loop between
+    them, and so have tasks that it starts."""
+
+    __slots__ = ("_ns", "cr_await")
+
+    def __init__(self, work: Awaitable[Any]) -> None:
+        # Named as that of a coroutine, for those who look where a task waits.
+        self.cr_await: Any = work if hasattr(work, "send") else work.__await__()
+        self._ns = 0
+
+    def __await__(self) -> Self:
+        return self
+
+    def send(self, value: Any = None) -> Any:
+        began_ns = time.thread_time_ns()
+        try:
+            awaited = self.cr_await.send(value)
+        except BaseException:  # it has returned, too
+            self._end(began_ns)
+            raise
+        self._ns += time.thread_time_ns() - began_ns
+        return awaited
+
+    __next__ = send
+
+    def throw(self, *error: Any) -> Any:
+        began_ns = time.thread_time_ns()
+        try:
+            awaited = self.cr_await.throw(*error)
+        except BaseException:
+            self._end(began_ns)
+            raise
+        self._ns += time.thread_time_ns() - began_ns
+        return awaited
+
+    def close(self) -> None:
+        self.cr_await.close()
+
+    def _end(self, began_ns: int) -> None:
+        used_ns = self._ns + time.thread_time_ns() - began_ns
+        if used_ns >= TOLD_NS_MIN:
+            CURRENT.get()().has_used(used_ns // 1000, 0)

@@ -29,6 +29,7 @@ class ProcessGroup:
     def __init__(self, process: subprocess.Popen[bytes], sinks: Sequence[Sink]) -> None:
         self._process = process
         self.cpu_us = 0  # of the program and what it has waited for, once it has ended
+        self.most_kib = 0  # of memory, that one of the same has held
         self.group = process.pid  # the leader of a new session leads its group
         loop = asyncio.get_running_loop()
         self._exit = loop.create_task(self._wait_exit())
@@ -104,6 +105,7 @@ class ProcessGroup:
             self._process.returncode = 0  # Popen shall not ask for it
             return None
         self.cpu_us = round((used.ru_utime + used.ru_stime) * 1e6)
+        self.most_kib = used.ru_maxrss
         self._process.returncode = os.waitstatus_to_exitcode(status)
         return self._process.returncode
 

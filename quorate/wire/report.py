@@ -18,7 +18,7 @@ class ReportRow(Answer):
     Money is in whole millionths, null where no worker said a price: `priced` jobs paid
     `cost_micros` for all their attempts, `waste_micros` of it for those that failed or were lost.
     What is saved is what cheaper hours and preemptible workers cost less than regular ones.
-    `cpu_seconds` are of attempts in threads and processes, `memory_bytes` the most that one in a
+    `cpu_seconds` are of all attempts that were measured, `memory_bytes` the most that one with a
     process held; null: nobody said it."""
 
     name: str | None = None

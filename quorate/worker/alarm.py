@@ -13,8 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
+from ..executors import measuring
+
 RING_SECONDS = 1.0
-HERE = str(Path(__file__).parent)
+HERE = str(Path(__file__).parent), measuring.__file__  # which is around each step of a job
 
 
 class LoopAlarm:

@@ -25,8 +25,9 @@ class MeasureOutbox:
         return bool(self._known)
 
     def put(self, key: Key, cpu_us: int, memory_bytes: int) -> None:
-        _, _, slotless_ms, took_ms = self._known.get(key, NOTHING)
-        self._known[key] = cpu_us, memory_bytes, slotless_ms, took_ms
+        """An attempt may begin in a thread and go on on the loop: each part tells its own."""
+        before_us, most, slotless_ms, took_ms = self._known.get(key, NOTHING)
+        self._known[key] = before_us + cpu_us, max(most, memory_bytes), slotless_ms, took_ms
         self._unsaid[key] = None
 
     def put_slotless(self, key: Key, seconds: float, took_seconds: float = 0.0) -> None:

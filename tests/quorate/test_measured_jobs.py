@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Literal
 
 import pytest
 
 from quorate import Batch, Client, Scheduler, Worker
+from quorate.executors import measuring
 from quorate.testing import local_node
 
 app = Scheduler()
@@ -71,7 +74,7 @@ async def test_jobs_without_a_slot_do_not_pay(
         costs = [view.cost for view in views if view.cost is not None]
         assert len(costs) == len(views) == 12
         assert sum(cost["micros"] for cost in costs) < 2 * took * 1e6
-        assert not any(cost["used"] for cost in costs)
+        assert all(each["cpu_seconds"] for cost in costs for each in cost["used"])
 
 
 @pytest.mark.parametrize(
@@ -97,10 +100,86 @@ async def test_what_jobs_use(
                 used.append(view.cost["used"] if view.cost is not None else [])
         if price is None:
             return
-        loop, ((thread,), (large,), (small,), (command,)) = used[0], used[1:]
-        assert loop == []
-        assert min(each["cpu_seconds"] for each in (thread, large, small)) >= BUSY_SECONDS
+        (loop,), (thread,), (large,), (small,), (command,) = used
+        assert min(each["cpu_seconds"] for each in (loop, thread, large, small)) >= BUSY_SECONDS
         assert command["cpu_seconds"] > 0
-        assert thread["memory_bytes"] is command["memory_bytes"] is None
+        assert loop["memory_bytes"] is thread["memory_bytes"] is command["memory_bytes"] is None
         if large["memory_bytes"] is not None:  # Linux tells
             assert large["memory_bytes"] > small["memory_bytes"] + HELD_BYTES / 2
+
+
+async def test_jobs_on_the_loop_are_told_their_own_steps_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The thread's clock is one that only these jobs move."""
+    clock = SimpleNamespace(ns=0, thread_time_ns=lambda: clock.ns)
+    monkeypatch.setattr(measuring, "time", clock)
+    met = asyncio.Barrier(2)
+    async with local_node(tmp_path) as url:
+        shop = Scheduler(url, retry_seconds=10)
+
+        @shop.task(max_retries=0)
+        async def works(seconds: int) -> None:
+            for _ in range(2):
+                clock.ns += seconds * 10**9
+                await met.wait()
+            assert seconds < 5
+
+        @shop.task(batch=Batch(size=2, wait="1m"))
+        async def together(numbers: list[int]) -> None:
+            clock.ns += 7 * 10**9
+
+        @shop.task()
+        async def nothing(number: int) -> None: ...
+
+        jobs = [*await works.submit_many([1, 5]), *await together.submit_many([1, 2])]
+        jobs += await nothing.submit_many([1, 2])
+        async with Worker(shop, price="0.12/h"):
+            views = [await shop.client.jobs.get(job.id, wait=60) for job in jobs]
+        await shop.close()
+    told = [[each["cpu_seconds"] for each in view.cost["used"]] for view in views if view.cost]
+    assert (views[1].status, told[:2], told[4:]) == ("failed", [[2], [10]], [[], []])
+    assert sorted(told[2:4]) == [[], [7]]
+
+
+async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
+    tmp_path: Path,
+) -> None:
+    """What looks into a coroutine, or interrupts it, gets through the meter."""
+    async with local_node(tmp_path) as url:
+        shop, cleaned = Scheduler(url, retry_seconds=10), asyncio.Event()
+
+        @shop.task()
+        async def inner() -> int:
+            return 7
+
+        @shop.task()
+        async def outer() -> int:
+            return await (await inner.submit()).result()
+
+        @shop.task(timeout=0.05, max_retries=0)
+        async def endless() -> None:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cleaned.set()
+
+        async with Worker(shop, slots=1, price="0.12/h"):
+            assert await (await outer.submit()).result(60) == 7
+            view = await shop.client.jobs.get((await endless.submit()).id, wait=60)
+        await shop.close()
+    assert (view.status, cleaned.is_set()) == ("failed", True)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="others count memory otherwise")
+async def test_a_command_that_holds_more_than_its_worker_tells_its_peak(tmp_path: Path) -> None:
+    size = measuring._peak_bytes() + HELD_BYTES
+    async with (
+        local_node(tmp_path) as url,
+        Client(url) as client,
+        Worker(nodes=url, price="0.12/h"),
+    ):
+        job = await client.submit("command", {"command": f"{sys.executable} -c 'b\"x\" * {size}'"})
+        view = await client.jobs.get(job.id, wait=60)
+    assert view.cost is not None
+    assert view.cost["used"][0]["memory_bytes"] >= size
