@@ -90,8 +90,8 @@ class Worker:
     `queues`: default "default" and every queue that a task of the application names.
     `large_outputs`: where outputs go that are too large for the cluster, as fsspec writes it;
     default that of the application, then QUORATE_LARGE_OUTPUTS. `release`: QUORATE_RELEASE.
-    `price`: of an hour of the worker, as "0.12/h", and `regular_price` without a discount.
-    `preemptible`: the machine may be taken back at any time.
+    `price`: of an hour of the worker, as "0.12/h". `regular_price`: if it were not `preemptible`
+    (it may be taken back at any time), or outside of its `off_peak` hours, as "22:00-06:00".
     `key`: where the cluster asks for one; default that of the application, then as for a client.
     """
 
@@ -125,6 +125,7 @@ class Worker:
         price: str | None = None,
         regular_price: str | None = None,
         preemptible: bool = False,
+        off_peak: str | None = None,
         protocol: Literal["stream", "poll"] = "stream",
         grace: Duration = DEFAULT_GRACE_SECONDS,
         key: str | None = None,
@@ -168,7 +169,7 @@ class Worker:
         self.recycling = Recycling(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else queues_of(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
-        priced = price_labels(price, regular_price, preemptible, 1 + len(bound))
+        priced = price_labels(price, regular_price, preemptible, off_peak, 1 + len(bound), protocol)
         labels = {**release_labels(release), **(labels or {}), **priced}
         self.labels = {**labels, **resource_labels(resources or {})}
         self.protocol = protocol

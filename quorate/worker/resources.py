@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
+from datetime import datetime, time
 
 from ..releases import own_release, require_release
 from ..wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, price_text, require_price
@@ -11,6 +13,10 @@ from ..wire.parsing.releases import ANY, RELEASE, SAME
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000
+OFF_PEAK = "price.hours"  # in which the price holds; only the worker itself reads it
+
+_CLOCK = r"(?:(?:[01]\d|2[0-3]):[0-5]\d|24:00)"
+_HOURS = re.compile(f"{_CLOCK}-{_CLOCK}", re.ASCII)
 
 
 def resource_labels(resources: Mapping[str, float]) -> dict[str, str]:
@@ -33,15 +39,71 @@ def release_labels(release: str | None) -> dict[str, str]:
 
 
 def price_labels(
-    price: str | None, regular_price: str | None, preemptible: bool, workers: int
+    price: str | None,
+    regular_price: str | None,
+    preemptible: bool,
+    off_peak: str | None,
+    workers: int,
+    protocol: str,
 ) -> dict[str, str]:
     """Those of each of so many workers in one process, which share its price. Raises ValueError."""
-    if regular_price is not None and price is None:
-        raise ValueError("a regular price says nothing without the price that is paid")
+    if regular_price is not None:
+        _require_discount(price, regular_price, preemptible, off_peak is not None)
     prices = {PRICE: price, REGULAR_PRICE: regular_price}
     labels = {
         name: price_text(require_price(text) // workers)
         for name, text in prices.items()
         if text is not None
     }
+    if off_peak is not None:
+        if _hours(off_peak) is None:
+            raise ValueError(
+                f"off-peak hours {off_peak!r}: write from when to when, as 22:00-06:00"
+            )
+        if regular_price is None:
+            raise ValueError("off-peak hours need the price of the others: add --regular-price")
+        if protocol == "poll":
+            raise ValueError("a worker that polls cannot change its price: use --protocol stream")
+        labels[OFF_PEAK] = off_peak
     return labels | ({PREEMPTIBLE: "true"} if preemptible else {})
+
+
+def _require_discount(price: str | None, regular: str, preemptible: bool, off_peak: bool) -> None:
+    """The report books a saving by its cause, so there has to be exactly one."""
+    if price is None:
+        raise ValueError("a regular price says nothing without the price that is paid: add --price")
+    if require_price(regular) < require_price(price):
+        raise ValueError(
+            f"the regular price {regular} is below the price {price}, which is the one with the "
+            "discount: swap them, or leave --regular-price away"
+        )
+    if preemptible and off_peak:
+        raise ValueError("a discount is for --preemptible or for --off-peak hours: leave one away")
+    if not preemptible and not off_peak:
+        raise ValueError(
+            "a regular price needs the cause of the discount: add --preemptible or --off-peak "
+            "22:00-06:00, or give --price alone"
+        )
+
+
+def labels_now(labels: dict[str, str]) -> dict[str, str]:
+    """Outside of its off-peak hours a worker costs the regular price, and saves nothing."""
+    hours = _hours(labels[OFF_PEAK]) if OFF_PEAK in labels else None
+    if hours is None or REGULAR_PRICE not in labels:
+        return labels
+    (start, end), now = hours, time_of_day()
+    is_cheap = start <= now < end if start < end else not end <= now < start
+    return labels if is_cheap else labels | {PRICE: labels[REGULAR_PRICE]}
+
+
+def time_of_day() -> time:
+    """In the time zone of this machine."""
+    return datetime.now().astimezone().time()
+
+
+def _hours(text: str) -> tuple[time, time] | None:
+    """From when to when; None for a text that does not say."""
+    if _HOURS.fullmatch(text) is None:
+        return None
+    start, end = map(time.fromisoformat, text.replace("24:00", "00:00").split("-"))
+    return None if start == end else (start, end)

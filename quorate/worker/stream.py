@@ -21,6 +21,7 @@ from ..wire.parsing import traces
 from .finder import CONNECT_SECONDS, LeaderFinder, Way
 from .frames import SPOKEN, decode
 from .link import KeyRefused, LinkLost, LinkParts
+from .resources import labels_now
 from .trouble import Trouble
 from .waking import wake
 
@@ -56,6 +57,7 @@ class StreamLink:
         self._left = asyncio.Event()  # and the node has heard it
         self._registered = False
         self._shown_key: str | None = None
+        self._shown_labels: dict[str, str] = {}
         self._trouble = Trouble()
         self._closing: set[asyncio.Task[bool]] = set()
 
@@ -154,9 +156,10 @@ class StreamLink:
     async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
         parts, identity = self._parts, self._parts.identity
         held = list(parts.runner.running) + list(parts.outbox.held)
+        self._shown_labels = labels_now(identity.labels)
         offer = from_worker.Offer(
             slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
-            labels=identity.labels, worker_id=identity.worker_id,
+            labels=self._shown_labels, worker_id=identity.worker_id,
             running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=SPOKEN,
         )  # fmt: skip
         asked_at = asyncio.get_running_loop().time()
@@ -289,6 +292,8 @@ class StreamLink:
             await asyncio.sleep(self._ttl_seconds / 4)
             if self._parts.credentials.key() != self._shown_key:
                 raise LinkLost("there is a new key: connecting again to show it")
+            if not self._leaving and labels_now(self._parts.identity.labels) != self._shown_labels:
+                raise LinkLost("the price is another one at this hour: connecting again to say it")
             if way.is_relayed and await self._finder.is_within_reach(way.leader):
                 raise LinkLost("the leader can be reached without another node between")
             if loop.time() - self._received_at > self._ttl_seconds:

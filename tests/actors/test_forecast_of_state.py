@@ -14,7 +14,7 @@ from cluster.actors.forecast.kinds import KEYS_MAX
 from cluster.actors.forecast.telling import Told
 from cluster.actors.forecast.usual import Usual
 from cluster.actors.forecast.workforce import Wanted
-from cluster.history.totals import DAY_MS, HOUR_MS
+from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
 from cluster.machine.commands import (
     JobGroup,
     PutSchedule,
@@ -150,6 +150,26 @@ def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> No
     now = JobGroup(JobSpec("new", "mail"), [b"1"])
     (mail,) = told(state_of(jobs("mail", 3_600), SubmitJobs([now]))).queues
     assert "no job of new has ended yet" in mail.unknown[0]
+
+
+@pytest.mark.parametrize(
+    ("ran", "long", "said"),
+    [
+        (25, 0, ["rests on only 25 runs of send"]),
+        (200, 0, []),
+        (200, 10, ["rests on only 200 runs of send"]),
+        (20_000, 1_000, []),
+    ],
+)
+def test_a_time_that_rests_on_few_runs_says_so(ran: int, long: int, said: list[str]) -> None:
+    """The more their times differ, the more it takes."""
+    took_ms = [30 * RUN_MS] * long + [RUN_MS] * (ran - long)
+    total = Total(ran, ran, sum(took_ms), 0, max(took_ms), spread_of(took_ms))
+    day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
+    state, past = state_of(jobs("mail", 360)), PAST._replace(days=[day])
+    (mail,) = forecast(state, past, NOW_MS, Question(12 * HOUR_MS)).queues
+    assert (mail.few, mail.unknown) == (said, [])
+    assert mail.empty_ms is not None
 
 
 def keyed(state: State, whose: list[str], queue: str = "api") -> None:

@@ -150,6 +150,11 @@ def _notes(by: str, totals: list[Total]) -> list[str]:
     notes = []
     if priced and by == "tag":
         notes.append("a job counts for each of its tags, so the sums may exceed the whole")
+    if any(each.spent and each.spent.preemptible and each.spent.wasted for each in totals):
+        notes.append(
+            "what preemptible workers saved is of all attempts, also of lost ones that a steady"
+            " worker would have finished: set the waste against it"
+        )
     if 0 < priced < ran:
         notes.append(
             "some jobs have no cost: their workers said no price, or an older release ran them"

@@ -7,7 +7,7 @@ from typing import Any
 
 from ..options import option
 
-NAMES = ("price", "regular_price", "preemptible")
+NAMES = ("price", "regular_price", "preemptible", "off_peak")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -16,8 +16,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     option(
         parser,
         "--regular-price",
-        help="what it would cost without a discount, as 0.30/h: the report tells what was saved",
+        help="what it costs if not --preemptible or --off-peak: the report tells what was saved",
     )
+    option(parser, "--off-peak", help="local hours in which --price holds, as 22:00-06:00")
     option(
         parser,
         "--preemptible",

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.nodes.report import as_text
+from cluster.api.nodes.report import _notes, as_text
 from cluster.history import upkeep
+from cluster.history.totals import Total
+from cluster.machine.workers.rates import Spent
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 
@@ -19,6 +21,12 @@ FORMULAS = ('=HYPERLINK("x")', "+1", "-1", "@SUM(A1)", "\t=1", "\r=1")
 
 def test_no_text_is_a_formula() -> None:
     assert [as_text(text) for text in (*FORMULAS, "a=1")] == [*(f"'{t}" for t in FORMULAS), "a=1"]
+
+
+def test_what_lost_attempts_saved_is_not_passed_off_as_a_gain() -> None:
+    (note,) = _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 6, 0, 20))])
+    assert "lost" in note
+    assert not _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 0, 0, 20))])
 
 
 async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +38,7 @@ async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.Monkey
         async def work(fails: bool) -> None:
             assert not fails
 
-        async with Worker(app, queues=["mail"], price="10000/h", regular_price="10000/h"):
+        async with Worker(app, queues=["mail"], price="10000/h"):
             for fails in (True, False, False):
                 job = await client.submit(
                     '=cmd|"/c calc"', fails, queue="mail", max_retries=0,
