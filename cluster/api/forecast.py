@@ -140,6 +140,8 @@ def _queue(told: QueueTold) -> wire.QueueForecast:
         came, usual = told.unlike
         unsure.append(f"{came} jobs came in the last hour, and {usual} a day before")
     left = told.left
+    if is_known and (told.empty_ms is not None or left):
+        unsure += told.few
     return wire.QueueForecast(
         shown(told.queue), told.waiting,
         _time(told.empty_ms) if is_known else None,
@@ -153,6 +155,8 @@ def _run(told: RunTold) -> wire.RunForecast:
     unsure, is_known = [*told.unknown], not told.unknown
     if told.waits_for:
         unsure.append(told.waits_for)
+    elif is_known and (told.end_ms is not None or told.in_time is False):
+        unsure += told.few
     return wire.RunForecast(
         told.what, shown(told.name), _time(told.start_ms),
         _time(told.end_ms) if is_known else None,

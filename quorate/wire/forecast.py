@@ -13,7 +13,8 @@ WORKERS_MAX = 1_000_000
 class QueueForecast(Answer):
     """`empty_at`: when no job waits any more, or if none does now, when what comes is done.
     `growth_per_hour`: of a queue that is not empty at the end. `held_by`: what keeps its jobs from
-    free workers. `more_slots` would empty it. `unsure` says what nobody can know, and why."""
+    free workers. `more_slots` would empty it. `unsure` says what nobody can know, and why, or that
+    a time rests on few runs."""
 
     queue: str
     waiting_jobs: int = 0

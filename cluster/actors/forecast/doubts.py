@@ -1,13 +1,14 @@
-"""What nobody knows: then an answer says so instead of a time."""
+"""What nobody knows: then an answer says so instead of a time. Little known stands beside it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from cluster.actors.forecast.sight import Sight
 
 COMING = "less than a day is known, so nobody knows how many jobs will come"
 WORKERS = "the last two days had different workers, so nobody knows how many will be there"
+NAMED_MAX = 3  # tasks with few runs, in one answer
 
 
 class Doubts:
@@ -22,9 +23,15 @@ class Doubts:
                 for pool in sight.doubts_ms.keys() & set(kind.pools):
                     self._add(kind.queue, WORKERS, sight.doubts_ms[pool])
         if any(sight.unknown.values()):
-            for queue, task, due_ms in _unknown(sight):
+            unknown = {(queue, task) for queue, tasks in sight.unknown.items() for task in tasks}
+            for queue, task, due_ms in _due(sight, unknown):
                 text = f"no job of {task} has ended yet: nobody knows how long they run"
                 self._add(queue, text, due_ms)
+        self._runs = sight.few
+        self._few_ms: dict[str, dict[str, float]] = {}
+        for queue, task, due_ms in _due(sight, sight.few) if sight.few else ():
+            firsts = self._few_ms.setdefault(queue, {})
+            firsts[task] = min(due_ms, firsts.get(task, due_ms))
 
     def _add(self, queue: str, text: str, from_ms: float) -> None:
         firsts = self._first_ms.setdefault(queue, {})
@@ -40,14 +47,28 @@ class Doubts:
         }
         return sorted(found)
 
+    def few_before(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
+        """The same of tasks that have run too seldom to rely on, those with the fewest runs."""
+        found = {
+            (self._runs[queue, task], task)
+            for queue in queues
+            for task, first_ms in self._few_ms.get(queue, {}).items()
+            if end_ms is None or first_ms <= end_ms
+        }
+        named = [
+            f"{runs:,} run{'s' if runs > 1 else ''} of {task}"
+            for runs, task in sorted(found)[:NAMED_MAX]
+        ]
+        return [f"rests on only {', '.join(named)}"] if named else []
 
-def _unknown(sight: Sight) -> Iterator[tuple[str, str, float]]:
-    """Queue and task of jobs whose run times nobody knows, and when they are due."""
+
+def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str, str, float]]:
+    """Queue and task of such jobs, and when they are due."""
     outlook = sight.outlook
     lanes = {
         number: (kind.queue, kind.task)
         for number, kind in enumerate(outlook.kinds)
-        if kind.task in sight.unknown.get(kind.queue, ())
+        if (kind.queue, kind.task) in wanted
     }
     due = [(each.kind, each.due_ms) for each in outlook.lots]
     due += [(each.kind, 0.0) for each in outlook.running]

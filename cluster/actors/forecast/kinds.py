@@ -48,6 +48,7 @@ class Kinds:
         self.limits: list[Limit] = []
         self.shares: list[Share] = []
         self.unknown: dict[str, set[str]] = {}  # tasks that have never ended, by queue
+        self.few: dict[tuple[str, str], int] = {}  # runs of a queue and task, where they are few
 
     # -- priorities ------------------------------------------------------------------------------
 
@@ -74,6 +75,8 @@ class Kinds:
         if not habit.runs_ms:
             self.unknown.setdefault(queue, set()).add(task)
             habit = Habit((ASSUMED_MS,) * SAMPLES)
+        elif habit.is_vague:
+            self.few[queue, task] = habit.ran
         pools = force.takers(queue, task, wants)
         is_paused = tables.controls.pauses(queue, task)
         gate = next(shut(Facts(*is_paused, is_offered=bool(pools))), "")

@@ -31,7 +31,8 @@ class Sight(Struct):
     """`unlike`: queues in which much more or less came within the last hour than a day before, as
     how many came and were expected. `unknown`: tasks whose run times nobody knows, by queue.
     `steady`: queues of which nobody knows how many jobs will come, though some always do.
-    `doubts_ms`: from when on nobody knows the workers of a pool."""
+    `doubts_ms`: from when on nobody knows the workers of a pool. `few`: how many runs are known
+    of a queue and task, where that is too few to rely on."""
 
     outlook: Outlook
     named: list[Named]
@@ -42,6 +43,7 @@ class Sight(Struct):
     is_cut: bool
     steady: set[str]
     doubts_ms: dict[int, float]
+    few: dict[tuple[str, str], int]
 
 
 class _Reader:
@@ -311,5 +313,5 @@ def look(
     unlike = dict(usual.arrivals.unlike()) if knows_day else {}
     return Sight(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
-        set() if knows_day else reader.steady(), force.doubts_ms,
+        set() if knows_day else reader.steady(), force.doubts_ms, kinds.few,
     )  # fmt: skip

@@ -43,6 +43,7 @@ class QueueTold(Struct, array_like=True):
     unlike: tuple[int, int] | None = None
     delayed: list[int] = []  # jobs that are there and not due yet, at the same steps
     left: int = 0  # that wait at the end
+    few: list[str] = []  # says so if it rests on few runs
 
 
 class RunTold(Struct, array_like=True):
@@ -58,6 +59,7 @@ class RunTold(Struct, array_like=True):
     unknown: list[str] = []
     late_ms: float | None = None  # in nine of ten cases it has ended by then
     workflows: int = 0  # of that name; the one that ends last is told
+    few: list[str] = []
 
 
 class Told(Struct, array_like=True):
@@ -110,6 +112,7 @@ def _queue(
         held[0][0] if held and course.most else "",
         unknown=doubts.before(course.empty_ms, (name,)), unlike=sight.unlike.get(name),
         delayed=_delayed(sight.later.get(name, {}), sight.outlook.horizon_ms, len(waits)),
+        few=doubts.few_before(course.empty_ms, (name,)),
     )  # fmt: skip
     if course.empty_ms is None and course.waiting:
         told.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
@@ -168,6 +171,7 @@ def _run(
         None if is_late is None else not is_late, each.waits_for,
         unknown=doubts.before(ended_ms, each.queues),
         workflows=len(alike) if each.what == "workflow" else 0,
+        few=doubts.few_before(ended_ms, each.queues),
     )  # fmt: skip
     if told.end_ms is not None:
         told.late_ms = told.end_ms + UNSEEN * answer.later_ms[each.part]

@@ -13,6 +13,8 @@ from cluster.history.tries import Tries
 
 DAYS = 30  # in which a task has run, if it did not lately
 ENOUGH = 20  # jobs of the last two days tell how long they run
+FEW = 100  # runs, below which nobody knows whether long ones are missing or too many
+SURE = 1.645 / 0.1  # their mean is right within a tenth in nine of ten cases
 SAMPLES = 64  # the longest of a hundred jobs tells when a step of a workflow ends
 # The median first, then evenly to both sides: so a few jobs are usual ones together.
 ORDER = (*(int(f"{n:06b}"[::-1], 2) for n in range(1, SAMPLES)), 0)
@@ -20,11 +22,20 @@ ORDER = (*(int(f"{n:06b}"[::-1], 2) for n in range(1, SAMPLES)), 0)
 
 class Habit(NamedTuple):
     """Run times of attempts, each as likely as the others; nothing if no such job has ended. After
-    `again` of the attempts the job runs once more, and is due `pause_ms` later."""
+    `again` of the attempts the job runs once more, and is due `pause_ms` later. `ran`: so many jobs
+    tell all this."""
 
     runs_ms: tuple[float, ...] = ()
     again: float = 0.0
     pause_ms: float = 0.0
+    ran: int = 0
+
+    @property
+    def is_vague(self) -> bool:
+        """Whether too few have run: the more their times differ, the more it takes."""
+        mean = sum(self.runs_ms) / SAMPLES
+        variance = sum((each - mean) ** 2 for each in self.runs_ms) / SAMPLES
+        return self.ran < FEW or self.ran * mean**2 < SURE**2 * variance
 
 
 class Usual:
@@ -77,5 +88,5 @@ def _habit(total: Total) -> Habit:
     factor = total.busy_ms / attempts / max(sum(found) / SAMPLES, 1e-3)
     return Habit(
         tuple(max(each, 1e-3) * factor for each in found),
-        tries.attempts / attempts, tries.pauses_ms / max(tries.jobs, 1),
+        tries.attempts / attempts, tries.pauses_ms / max(tries.jobs, 1), total.ran,
     )  # fmt: skip
