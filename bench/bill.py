@@ -3,7 +3,8 @@
 `python -m bench.bill` writes a history of six like days, in which 7 % of them failed and all have
 paid. It sums up every single job of a day, lets the product do the same, and asks a node for
 `quorate report --cost`, by tenant and by task. Between the reports and beside them it submits jobs.
-On a busy machine only CPU times compare. Ends with 1 if the sums differ by a millionth.
+On a busy machine only CPU times compare. Ends with 1 if the sums differ by a millionth, or
+if the command takes 3 s.
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ from cluster.machine.workers.rates import micros, rate_of
 
 TENANTS = ("red", "blue", "green")
 FAILED = 0.07
-BATCHES, BODY = 30, batch_body(100, "noop")
-TURNS = 3
+BATCH, EVERY_S = 100, 0.01
+BODY = batch_body(BATCH, "noop")
+WAYS, TURNS = ("tenant", "task"), 10
+REPORT_S_MAX = 3.0
 
 ASKED = ("--span", "week", "--limit", "1000")
 
@@ -138,9 +141,23 @@ class Bench:
         await work
         return Turn(time.perf_counter() - began_s, (usage_of(self._node.pid) - before).cpu_s)
 
-    async def submit(self) -> None:
-        for _ in range(BATCHES):
+    async def submit_during(self, work: Awaitable[object]) -> list[float]:
+        """At a steady pace until that is done; how long each batch took."""
+        doing, took_s = asyncio.ensure_future(work), list[float]()
+        while not doing.done():
+            began_s = time.perf_counter()
             await post_batch(self._session, self._node.url, BODY)
+            took_s.append(time.perf_counter() - began_s)
+            await asyncio.wait((doing,), timeout=max(EVERY_S - took_s[-1], 0))
+        await doing
+        return took_s
+
+    async def report(self, by: str) -> None:
+        """Without the command, which takes longer to start than the node to answer."""
+        asked = {"by": by, "span": "week", "limit": "1000"}
+        async with self._session.get(f"{self._node.url}/v1/stats/report", params=asked) as answer:
+            answer.raise_for_status()
+            await answer.read()
 
     async def quorate(self, *words: str) -> list[dict[str, Any]]:
         """What a command tells programs."""
@@ -153,7 +170,12 @@ class Bench:
         return [json.loads(line) for line in told.splitlines()]
 
 
-async def measure(folder: Path, jobs: int) -> bool:
+class Billed(NamedTuple):
+    are_right: bool
+    report_s: float
+
+
+async def measure(folder: Path, jobs: int) -> Billed:
     path = folder / "n1" / "history.sqlite"
     jobs = write(path, jobs)
     sum_up(path)
@@ -173,12 +195,9 @@ async def measure(folder: Path, jobs: int) -> bool:
         return await _turns(bench, bills)
 
 
-async def _turns(bench: Bench, bills: Bills) -> bool:
-    alone, beside, reports = list[Turn](), list[Turn](), list[Turn]()
-    are_right = True
-    for turn in range(TURNS):
-        by = ("tenant", "task")[turn % 2]
-        alone.append(await bench.turn(bench.submit()))
+async def _turns(bench: Bench, bills: Bills) -> Billed:
+    reports, sums, are_right = list[Turn](), set[tuple[int, ...]](), True
+    for by in WAYS:
         rows: list[dict[str, Any]] = []
 
         async def ask(by: str = by, rows: list[dict[str, Any]] = rows) -> None:
@@ -189,22 +208,32 @@ async def _turns(bench: Bench, bills: Bills) -> bool:
             row["name"]: (row["priced"], row["cost_micros"], row["waste_micros"]) for row in rows
         }
         are_right &= told == expected(bills, by)
-        async with asyncio.TaskGroup() as group:
-            asked = group.create_task(ask())
-            beside.append(await bench.turn(bench.submit()))
-            await asked
-    cost, waste = (sum(each[place] for each in told.values()) / 1e6 for place in (1, 2))
-    print(
-        f"by {by}: {cost:,.6f}, of which wasted {waste:,.6f}; {'right' if are_right else 'WRONG'}"
-    )
-    print("| | took | CPU time of the node |\n|---|---|---|")
-    for what, turns in (
-        (f"{BATCHES * 100:,} submissions", alone), ("the same beside a report", beside),
-        ("a report", reports),
-    ):  # fmt: skip
-        took_s, cpu_s = (statistics.median(each[place] for each in turns) for place in (0, 1))
-        print(f"| {what} | {took_s:.2f} s | {cpu_s * 1000:.0f} ms |")
-    return are_right
+        _, cost, waste = whole = tuple(map(sum, zip(*told.values(), strict=True)))
+        sums.add(whole)
+        print(f"by {by}: {cost / 1e6:,.6f}, of which wasted {waste / 1e6:,.6f}")
+    are_right &= len(sums) == 1
+    took_s, cpu_s = (max(each[place] for each in reports) for place in (0, 1))
+    print(f"the sums are {'right' if are_right else 'WRONG'}")
+    print(f"the command took {took_s:.2f} s, and the node {cpu_s * 1000:.0f} ms of CPU time")
+    await _beside(bench)
+    return Billed(are_right, took_s)
+
+
+async def _beside(bench: Bench) -> None:
+    """Only what is submitted while the node works on a report counts as beside it."""
+    alone, beside, spent_s = list[float](), list[float](), [0.0, 0.0]
+    for by in WAYS * TURNS:
+        began_s = time.perf_counter()
+        beside += await bench.submit_during(bench.report(by))
+        middle_s = time.perf_counter()
+        alone += await bench.submit_during(asyncio.sleep(middle_s - began_s))
+        spent_s = [spent_s[0] + time.perf_counter() - middle_s, spent_s[1] + middle_s - began_s]
+    print(f"| batches of {BATCH} | jobs/s | median | longest |\n|---|---|---|---|")
+    for what, took_s, all_s in zip(
+        ("alone", "beside a report"), (alone, beside), spent_s, strict=True
+    ):
+        times = f"{statistics.median(took_s) * 1000:.1f} ms | {max(took_s) * 1000:.1f} ms"
+        print(f"| {what} | {len(took_s) * BATCH / all_s:,.0f} | {times} |")
 
 
 def main() -> int:
@@ -213,9 +242,9 @@ def main() -> int:
     options = parser.parse_args()
     conditions, before = machine.description(), machine.weather()
     with tempfile.TemporaryDirectory(prefix="quorate-bill-") as folder:
-        are_right = asyncio.run(measure(Path(folder), options.jobs))
+        found = asyncio.run(measure(Path(folder), options.jobs))
     print(f"{conditions}\n{machine.between(before, machine.weather())}")
-    return 0 if are_right else 1
+    return 0 if found.are_right and found.report_s < REPORT_S_MAX else 1
 
 
 if __name__ == "__main__":

@@ -10,23 +10,23 @@ import asyncio
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 from chaos.sim import node as nodes_module
 from chaos.sim.client import propose
 from chaos.sim.keda import Keda
 from chaos.sim.node import SimNode
-from chaos.sim.timetable import few
+from chaos.sim.timetable import DAY_MS, few
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World, owned_task
 from cluster.actors.scaling.scaling import Scaling
 from cluster.api.workers.scaling import pools_of, view_of
 from cluster.history.totals import Key as TotalKey
 from cluster.history.totals import Total
-from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.model import JobSpec, WorkerSpec
 from quorate.cli.cluster.actuator import Actuator, Bounds, Command
@@ -41,7 +41,9 @@ START_S = 60.0  # until a machine has appeared
 EVERY_S = 5.0
 KEDA_JOBS = 50_000  # whose 84 pods are below the maximum of the file
 TARGET_S = 300.0
+LEAVE_S = 120.0  # for an idle worker to be gone
 TASK, QUEUE = "work", "default"
+RELEASE = "release"  # the task of a schedule, which submits the work
 SUBMITTED_AT_ONCE = 10_000
 TIMEOUT_MS = 86_400_000
 
@@ -52,6 +54,8 @@ class Hand(SimWorker):
     def _begin(self, key: Key, job: Assignment) -> None:
         world = cast(Site, self.world)
         world.began(key, job.attempt)
+        if job.name == RELEASE:
+            world.releasing = world.loop.create_task(world.on_release())
         self.running[key] = self._later(float(job.payload), self._finish, key, "done")
 
     def _stop(self, key: Key) -> None:
@@ -65,13 +69,18 @@ class Site(World):
         super().__init__(loop, 1, nodes, False, few)
         self.peaceful = True
         self.checkers = []  # these walk through all jobs
+        self.nemesis = Mock()  # It is told of due schedules, and harms nobody here.
         self.time.epoch_ms = EPOCH_MS
         self.usual_s = usual_s
         self.asked: list[tuple[float, int]] = []  # when, and for how many workers
         self.last_start_s = 0.0
+        self.begun = 0
         self.seen: list[PoolView] = []
+        self.views: list[tuple[float, PoolView]] = []  # all that were told, and when
+        self.on_release: Callable[[], Coroutine[Any, Any, None]] = AsyncMock()
+        self.releasing: asyncio.Task[None] | None = None
         self.released: dict[str, float] = {}  # idle workers, and when they were sent away
-        self.longest_leave_s = 0.0
+        self._left_s: dict[str, float] = {}
         self._scalings: dict[tuple[str, int], Scaling] = {}
         self._coming = self._started = 0
         for node in self.nodes.values():
@@ -81,12 +90,24 @@ class Site(World):
 
     def began(self, key: Key, attempt: int) -> None:
         self.last_start_s = self.loop.time()
+        self.begun += 1
         if attempt > 1:
             self.fail(f"job {key[0]} was interrupted")
 
     def worker_left(self, worker: SimWorker) -> None:
-        if (at_s := self.released.pop(worker.name, None)) is not None:
-            self.longest_leave_s = max(self.longest_leave_s, self.loop.time() - at_s)
+        self._left_s[worker.name] = self.loop.time()
+
+    def idle_ones_left(self) -> tuple[str, bool]:
+        """Who is still there has taken until now."""
+        now_s = self.loop.time()
+        took_s = [self._left_s.get(name, now_s) - at_s for name, at_s in self.released.items()]
+        longest_s = max(took_s, default=0.0)
+        told = f"{len(took_s)} idle workers were released, and gone within {longest_s:.3f} s"
+        return told, 0 < longest_s < LEAVE_S and self.released.keys() <= self._left_s.keys()
+
+    def alive(self) -> int:
+        """Also those that are leaving."""
+        return sum(worker.alive for worker in self.workers)
 
     def present(self) -> int:
         self.workers = [worker for worker in self.workers if worker.alive]
@@ -115,7 +136,7 @@ class Site(World):
         self._coming -= 1
         self._started += 1
         name = f"m{self._started}"
-        self.workers.append(Hand(self, name, WorkerSpec(name, SLOTS, (QUEUE,), (TASK,))))
+        self.workers.append(Hand(self, name, WorkerSpec(name, SLOTS, (QUEUE,), (RELEASE, TASK))))
 
     # -- what a client asks ----------------------------------------------------------------------
 
@@ -144,6 +165,7 @@ class Site(World):
         node, scaling = self._leading()
         found = await node.spawn(pools_of(scaling, target_seconds or 0))
         self.seen = [view_of(name, need, worker_slots or 0) for name, need in found.items()]
+        self.views += [(self.loop.time(), view) for view in self.seen]
         if pool not in found:
             raise NotFound(f"nobody has seen workers of a pool {pool} yet")
         return self.seen
@@ -153,10 +175,11 @@ class Site(World):
         found = await node.spawn(pools_of(scaling))
         if pool not in found:
             raise NotFound(pool)
+        asked_s = self.loop.time()
         left = await node.spawn(scaling.release(found[pool].pool.key, 0, keep=keep))
         for row in left:
             if not row.running:
-                self.released.setdefault(row.spec.name, self.loop.time())
+                self.released.setdefault(row.spec.name, asked_s)
         return [ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in left]
 
     def actuator(self, bounds: Bounds) -> Actuator:
@@ -188,19 +211,27 @@ async def _for(site: Site, bounds: Bounds, seconds: float) -> None:
 
 
 async def nine(site: Site) -> list[tuple[str, bool]]:
-    """200,000 jobs of 2 s are due at nine, and shall have begun five minutes later."""
+    """A schedule releases 200,000 jobs of 2 s at nine, which shall have begun five minutes later.
+    Its run submits them three minutes before, as nobody can know what a job will submit."""
     await _for(site, Bounds(1, 1), 90)  # as it was yesterday
     await _for(site, Bounds(0, 0, calm_seconds=0), 30)
-    nine_s = site.loop.time() + 180
-    await site.submit([2.0] * 200_000, 180)
-    await _for(site, Bounds(maximum=1_000), nine_s + TARGET_S + 60)
-    asked_s, workers = next(((s, n) for s, n in site.asked if n >= 300), (0.0, 0))
+    nine_s = site.loop.time() + 300
+    site.on_release = lambda: site.submit([2.0] * 200_000, nine_s - site.loop.time() - 1)
+    node, spec = site._leading()[0], JobSpec(RELEASE, QUEUE, 5, 0, timeout_ms=TIMEOUT_MS)
+    daily = PutSchedule("nine", spec, b"2", "", DAY_MS, site.time.now_ms() + 120_000)
+    await node.spawn(propose(node, daily))
+    await _for(site, Bounds(maximum=1_000), 300 + TARGET_S + 60)
+    asked_s, workers = next(((s, n) for s, n in site.asked if n > 1), (0.0, 0))
+    most = max(workers for _, workers in site.asked)
     early_s, late_s = nine_s - asked_s, site.last_start_s - nine_s
-    left = site.seen[0].waiting_jobs
+    queued_s = next(s for s, view in site.views if view.waiting_jobs > 1) - nine_s
+    begun = site.begun - 1
     return [
-        (f"asked for {workers} workers {early_s:.0f} s before nine", 300 <= workers <= 368),
-        (f"that is a minute early: {early_s:.0f} s", 50 <= early_s <= 70),
-        (f"the last job began {late_s:.0f} s after nine, {left} wait", late_s <= 330 and not left),
+        (f"asked for {workers} workers, at most for {most}", 301 <= workers <= most <= 367),
+        (f"that was {early_s:.0f} s before nine", 50 <= early_s <= 70),
+        (f"the last of {begun:,} began {late_s:.0f} s after nine", late_s <= 330),
+        ("none is left", begun == 200_000),
+        (f"who looks at the queue sees them {queued_s:.0f} s after nine", queued_s >= 0),
     ]
 
 
@@ -235,21 +266,29 @@ async def keda(site: Site) -> list[tuple[str, bool]]:
 
 
 async def home(site: Site) -> list[tuple[str, bool]]:
-    """Twenty times a pool of 50 shrinks to 10 and grows again, while jobs of 1 to 120 min run. The
-    leader dies now and then."""
-    rng = random.Random(1)
-    await site.submit([rng.uniform(60, 7_200) for _ in range(20_000)])
-    sizes: list[int] = []
+    """Twenty times a pool of 50 shrinks to 10 and grows again, while jobs of 1 to 120 min run:
+    in turn on all slots, and so few that some workers are idle. The leader dies now and then."""
+    rng, sizes, jobs = random.Random(1), list[int](), 0
     for turn in range(20):
-        for size, seconds in ((50, 80), (10, 20)):
-            await _for(site, Bounds(size, size, calm_seconds=0), seconds)
-            sizes.append(site.present())
+        await _for(site, Bounds(50, 50, calm_seconds=0), 80)
+        count = 15 if turn % 2 else 50 * SLOTS
+        await site.submit([rng.uniform(60, 7_200) for _ in range(count)])
+        await _for(site, Bounds(50, 50), 20)
+        jobs += count
+        sizes.append(site.alive())
+        await _for(site, Bounds(10, 10, calm_seconds=0), 20)
         if turn % 5 == 2 and (node := site.leader()) is not None:
             node.crash()
             site.loop.call_later(5, node.start)
+        for _ in range(round((7_200 + LEAVE_S) / EVERY_S)):
+            if site.alive() <= 10:
+                break
+            await asyncio.sleep(EVERY_S)
+        sizes.append(site.alive())
     return [
-        (f"sizes {sorted(set(sizes))} in {len(sizes)} changes", set(sizes) == {10, 50}),
-        (f"{site.busy()} jobs run, none was interrupted", not site.failures),
+        (f"sizes {sorted(set(sizes))} in {len(sizes)} changes", sizes == [50, 10] * 20),
+        (f"{site.begun:,} of {jobs:,} jobs began, none was interrupted", not site.failures),
+        site.idle_ones_left(),
     ]
 
 
@@ -259,11 +298,7 @@ async def idle(site: Site) -> list[tuple[str, bool]]:
     await site.submit([3_600.0] * 8)
     await _for(site, Bounds(10, 10, calm_seconds=0), 120)
     return [
-        (
-            f"the last idle one left after {site.longest_leave_s:.1f} s, {len(site.released)} are "
-            "still there",
-            not site.released and 0 < site.longest_leave_s < 120,
-        ),
+        site.idle_ones_left(),
         (f"{site.busy()} of 8 jobs go on", site.busy() == 8),
     ]
 
@@ -274,11 +309,13 @@ async def limit(site: Site) -> list[tuple[str, bool]]:
     node = site._leading()[0]
     await node.spawn(propose(node, SetLimit("task", TASK, concurrency=5)))
     await site.submit([2.0] * 100_000)
-    wanted: set[int] = set()
-    for _ in range(10):
-        await _for(site, Bounds(), 60)
-        wanted.update(view.wanted_slots for view in site.seen)
-    return [(f"wanted slots in ten minutes: {sorted(wanted)}", wanted == {5})]
+    await _for(site, Bounds(), 600)
+    wanted = {view.wanted_slots for _, view in site.views}
+    queued = min(view.waiting_jobs for _, view in site.views)
+    return [
+        (f"wanted slots in {len(site.views)} answers: {sorted(wanted)}", wanted == {5}),
+        (f"who looks at the queue sees at least {queued:,} jobs", queued > 98_000),
+    ]
 
 
 Play = Callable[[Site], Awaitable[list[tuple[str, bool]]]]

@@ -1,9 +1,18 @@
-"""The shortest scenario in which a pool shrinks; `python -m chaos.sim.scaling` has the rest."""
+"""Whether pools grow in time and shrink without harm; every day only the shortest scenario."""
 
 from __future__ import annotations
 
-from chaos.sim.scaling import play
+import pytest
+
+from chaos.sim.scaling import SCENARIOS, play
 
 
 def test_idle_workers_leave_soon_and_busy_ones_finish() -> None:
     assert [told for told, holds in play("idle") if not holds] == []
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "idle"])
+def test_a_scenario_holds_at_its_full_size(name: str) -> None:
+    assert [told for told, holds in play(name) if not holds] == []

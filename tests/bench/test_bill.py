@@ -1,0 +1,15 @@
+"""The bill of a week at its full size; how long it takes is for `python -m bench.bill` to say."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.bill import measure
+
+pytestmark = [pytest.mark.e2e, pytest.mark.nightly, pytest.mark.timeout(1_800)]
+
+
+async def test_ten_million_attempts_add_up_by_tenant_and_by_task(tmp_path: Path) -> None:
+    assert (await measure(tmp_path, 10_000_000)).are_right
