@@ -25,6 +25,7 @@ from quorate.wire.parsing.moments_of_day import MomentError, past_moment
 from .acts import Act
 from .bisect import Found, Range, find
 from .conditions import ConditionError, parse_condition
+from .guess import guess
 from .incident import export, unpack
 from .masking import Masks
 from .record import Record, leading_to, open_record
@@ -57,7 +58,7 @@ def _parser() -> argparse.ArgumentParser:
     search.add_argument("--until", required=True)
     save = commands.add_parser("export", help="an incident as a file")
     save.set_defaults(run=_export)
-    save.add_argument("--until", required=True)
+    save.add_argument("--until", help="else the worst that is seen")
     save.add_argument("--into", required=True, type=Path)
     save.add_argument("--open", action="store_true")
     again = commands.add_parser("run", help="whether an incident's trouble is still there")
@@ -78,7 +79,8 @@ def _parser() -> argparse.ArgumentParser:
 
 def _range(args: argparse.Namespace) -> Range:
     """Of what is asked, which is right then."""
-    parse_condition(args.until)
+    if args.until is not None:
+        parse_condition(args.until)
     from_ms = _ms(args.since) if args.since else 0.0
     to_ms = _ms(args.to) if args.to else float("inf")
     if from_ms >= to_ms:
@@ -118,7 +120,8 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
         return {}, 0
     record = _opened(args, wanted, scratch)
     masks = None if args.open else Masks()
-    incident = export(record, args.until, wanted, args.into, scratch, masks)
+    until = args.until or guess(record, wanted)
+    incident = export(record, until, wanted, args.into, scratch, masks)
     with OwnFolder("quorate-past-") as folder:
         told = told_of_incident(args.into, folder)
     return {

@@ -36,7 +36,9 @@ def add_incident(verbs: Commands) -> None:
         "what happened in some minutes as a file, which fails as a test while the trouble is there"
     )
     export = leaf(verbs, "export", run_export, text, HEEDED)
-    export.add_argument("file", help="the new file, e.g. mail.incident")
+    export.add_argument(
+        "file", nargs="?", help="the new file, e.g. mail.incident (named by the time)"
+    )
     _asking(export, "incident")
     text = (
         "leave payloads, keys, messages and people as they are; else other characters stand there"
@@ -54,7 +56,7 @@ def _asking(parser: argparse.ArgumentParser, scope: str) -> None:
         scope=scope,
         help="the trouble, e.g. 'oldest(mail) > 5m', 'waiting(mail) > 1000', 'failed(send) > 50', "
         "'workers(mail) < 3', 'concurrency(mail) < 50', 'paused(mail)', "
-        "'schedule(nightly) is deleted'",
+        "'schedule(nightly) is deleted'" + ("" if scope == "bisect" else "; else the worst"),
     )
     option(parser, "--from", scope=scope, dest="since", help=f"look from here on: {TIMES}")
     option(parser, "--to", scope=scope, help="look up to here")
@@ -67,13 +69,16 @@ def _asking(parser: argparse.ArgumentParser, scope: str) -> None:
 
 def run_bisect(args: argparse.Namespace) -> int:
     """quorate bisect"""
+    if not args.until:
+        raise UsageError("say what the trouble is, e.g. --until 'oldest(mail) > 5m'")
     return _look(args, show_bisect, "bisect")
 
 
 def run_export(args: argparse.Namespace) -> int:
     """quorate incident export"""
     more = ["--open"] if args.open else []
-    return _look(args, _show_export, "export", "--into", args.file, *more)
+    file = args.file or f"{datetime.now(UTC):%Y%m%d-%H%M%S}.incident"
+    return _look(args, _show_export, "export", "--into", file, *more)
 
 
 def run_incident(args: argparse.Namespace) -> int:
@@ -87,16 +92,14 @@ def _show_export(told: dict[str, Any]) -> None:
     print(f"{told['to_file']}: {since} to {to}, {told['entries']} log entries, {masked}")
     if not told["shows_it"]:
         print(f"{told['until']} is never so in it: give another --from and --to")
+    else:
+        print(f"`quorate incident run` fails on it while {told['until']}")
 
 
 def _look(args: argparse.Namespace, show: Callable[[Any], None], *words: str) -> int:
     """Asks the past in a process of its own. Without --data nodes send what they have of it."""
-    if not args.until:
-        raise UsageError("say what the trouble is, e.g. --until 'oldest(mail) > 5m'")
-    times = [
-        f"{flag}={value}" for flag, value in (("--from", args.since), ("--to", args.to)) if value
-    ]
-    arguments = [*words, f"--until={args.until}", *times, "--"]
+    said = ("--until", args.until), ("--from", args.since), ("--to", args.to)
+    arguments = [*words, *(f"{flag}={value}" for flag, value in said if value), "--"]
     if args.data:
         return offline(args, PAST, show, *arguments, args.data)
     code, told = answer(PAST, *arguments)  # whether the question is right, before all is fetched

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
+import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime, timedelta
@@ -13,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..wire.own_folders import OwnFolder
-from .offline import answer, offline
+from .offline import CLEANUP_SECONDS, answer, offline
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .past import HEEDED, PAST
@@ -42,18 +45,57 @@ def add(parser: argparse.ArgumentParser) -> None:
         "for its log and its state, and all nodes for their digests"
     )
     option(parser, "--data", scope="rehearse", help=text)
+    # It has no variable, which the other release would read again.
+    text = "the release that rehearses: its virtual environment, program or checkout (this one)"
+    parser.add_argument("--release", metavar="PATH", type=Path, help=text)
 
 
 def run_rehearse(args: argparse.Namespace) -> int:
     """quorate rehearse; 0 only if all was equal"""
+    if args.data and args.seconds:
+        raise UsageError("--for follows a running cluster, and --data is what was: give one")
+    if args.release is not None:
+        return _hand_over(args)
     if args.data:
-        if args.seconds:
-            raise UsageError("--for follows a running cluster, and --data is what was: give one")
         return _judge(args, args.data)
     with OwnFolder("quorate-past-") as folder:
         if args.seconds:
             return with_client(args, lambda client: _follow(args, client, folder))
         return _rehearse(args, folder, partial(with_client, args))
+
+
+def _hand_over(args: argparse.Namespace) -> int:
+    """Asks the same of another release. The key is in the environment by now."""
+    program, environ = _program_in(args.release.absolute())
+    said = {
+        "--nodes": getattr(args, "nodes", None),
+        "--for": args.seconds and f"{args.seconds}s",
+        "--data": args.data,
+    }
+    words = [f"{flag}={value}" for flag, value in said.items() if value]
+    words += ["--json"] if wants_json(args) else []
+    with subprocess.Popen([*program, "rehearse", *words], env=os.environ | environ) as other:
+        try:
+            return other.wait()
+        except KeyboardInterrupt:  # A terminal sends it to both, and the other one cleans up.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                other.wait(CLEANUP_SECONDS)
+            raise
+        finally:
+            other.terminate()
+
+
+def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
+    """What starts the command line of a release, and the variables that it needs."""
+    for each in (path, path / "bin" / "quorate", path / ".venv" / "bin" / "quorate"):
+        if each.is_file() and os.access(each, os.X_OK):
+            return [str(each)], {}
+    if (path / "quorate" / "__main__.py").is_file():
+        return [sys.executable, "-P", "-m", "quorate"], {"PYTHONPATH": str(path)}
+    raise UsageError(
+        f"{path} has no release: give a virtual environment in which it is installed, its program "
+        "`quorate`, or a checkout"
+    )
 
 
 def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]) -> int:

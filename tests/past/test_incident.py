@@ -7,13 +7,14 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from past_rig import keep, limited, signed, submitted
+from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
 from cluster.past.__main__ import main
 from cluster.past.masking import Masks
+from quorate.cli import main as quorate
 from quorate.testing import check_incident
 
 SECRET = b'{"to":"Grace.Hopper","n":1947}'
@@ -56,6 +57,34 @@ def test_it_shows_the_trouble_without_what_is_secret(
         check_incident(file)
     assert "14:06:40Z  oldest(mail) > 5m, from log entry" in str(failed.value)
     assert ": paused queue mail" in str(failed.value)
+
+
+def test_two_times_are_enough(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The trouble is found, and not in a queue that nobody has served for long."""
+    old = SubmitJobs([JobGroup(JobSpec("send", "forgotten"), [b"1"])])
+    keep(tmp_path / "log", [(0, old), (70, []), (100, submitted(5)), (400, [])])
+    monkeypatch.chdir(tmp_path)
+    assert quorate(["incident", "export", *RANGE, "--data", "log"]) == 0
+    told = json.loads(capfd.readouterr().out)
+    assert (told["until"], told["shows_it"]) == ("oldest(mail) > 150s", True)
+    assert main(["run", told["to_file"]]) == 1
+
+
+def test_dead_letters_are_a_trouble_too_and_calm_is_none(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    expiring = SubmitJobs(
+        [JobGroup(JobSpec("send", "mail"), [b"1"] * 8, deadline_ms=START_MS + 101_000)]
+    )
+    for name, command, code in (("failing", expiring, 0), ("calm", [], 2)):
+        keep(tmp_path / name, [(70, []), (100, command), (102, []), (400, [])])
+        flags = ["--into", str(tmp_path / "file"), *RANGE]
+        assert main(["export", *flags, str(tmp_path / name)]) == code
+    out, err = capsys.readouterr()
+    assert json.loads(out)["until"] == "failed(send) > 4"
+    assert "--until" in err
 
 
 def test_all_stays_as_it_is_where_that_is_asked_for(tmp_path: Path) -> None:

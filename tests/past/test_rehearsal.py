@@ -274,3 +274,29 @@ async def test_entries_that_were_gone_before_they_were_read_are_named(
         words = ["rehearse", "--for", "0.01s", "--nodes", url]
         assert await asyncio.to_thread(quorate, words) == 0
     assert f"entries {asked[0] + 1} to {asked[1]} were not followed" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("given", ["", "bin/quorate"])
+def test_another_release_rehearses_what_was_asked(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], given: str
+) -> None:
+    program = tmp_path / "bin" / "quorate"
+    program.parent.mkdir()
+    program.write_text('#!/bin/sh\necho "$@"\nexit 1\n')
+    program.chmod(0o700)
+    words = ["--nodes", "http://127.0.0.1:22999", "--for", "1m", "--json"]
+    assert quorate(["rehearse", "--release", str(tmp_path / given), *words]) == 1
+    assert capfd.readouterr().out == "rehearse --nodes=http://127.0.0.1:22999 --for=60.0s --json\n"
+
+
+def test_a_checkout_is_a_release_and_another_folder_is_none(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    words = ["rehearse", "--release", str(tmp_path), "--data", "x"]
+    assert quorate(words) == 2
+    assert "virtual environment" in capfd.readouterr().err
+    (tmp_path / "quorate").mkdir()
+    (tmp_path / "quorate" / "__init__.py").touch()
+    (tmp_path / "quorate" / "__main__.py").write_text("print('the next one')")
+    assert quorate(words) == 0
+    assert capfd.readouterr().out == "the next one\n"
