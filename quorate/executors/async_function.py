@@ -15,7 +15,7 @@ from ..payloads import LARGE_BYTES, Decoder
 from ..tasks import Task
 from ..wire.parsing.payload import ALONE, MARK_BYTES
 from .base import Executor, Tools
-from .measuring import OnLoop
+from .measuring import LoopMeter
 
 
 class AsyncFunction(Executor):
@@ -32,7 +32,7 @@ class AsyncFunction(Executor):
         is_simple = signature.context is None and _takes_value(self._function)
         self._read_one = signature.read_one if is_simple else None
         if tools.measures:
-            self._function = _measured(self._function)
+            self._function = LoopMeter().around(self._function)
         if self._read_one is not None and _is_plain(self._read_one):
             self.direct = self._read_one, self._function
 
@@ -61,10 +61,6 @@ class AsyncFunction(Executor):
             return await self._function(**arguments)
         finally:
             end_child(sys.exception())
-
-
-def _measured(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-    return lambda *args, **kwargs: OnLoop(function(*args, **kwargs))
 
 
 def _is_plain(read: Decoder) -> bool:

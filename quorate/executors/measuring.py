@@ -18,6 +18,7 @@ from ..context import CURRENT
 KIB = 1024
 # Telling a measure takes worker and cluster longer than a job that does next to nothing.
 TOLD_NS_MIN = 100_000
+SHORT_NS = 50_000
 
 
 class ProcessMeter:
@@ -69,46 +70,63 @@ def in_thread(function: Callable[[], Any]) -> Any:
         CURRENT.get()().has_used((time.thread_time_ns() - began_ns) // 1000, 0)
 
 
+class LoopMeter:
+    """Of one event loop. Reading a thread's CPU time is a call of the system, which takes longer
+    than a short job, so for SHORT_NS after a reading it is taken to go as the wall clock does."""
+
+    __slots__ = ("ahead_ns", "fresh_until_ns")
+
+    def __init__(self) -> None:
+        self.fresh_until_ns = self.ahead_ns = 0
+
+    def read(self, now_ns: int) -> None:
+        """Notes how far the wall clock, which shows that time, is ahead of the CPU time."""
+        self.ahead_ns, self.fresh_until_ns = now_ns - time.thread_time_ns(), now_ns + SHORT_NS
+
+    def around(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+        """The same function, measured."""
+        return lambda *args, **kwargs: OnLoop(function(*args, **kwargs), self)
+
+
 class OnLoop(Generator[Any, Any, Any]):
     """Awaits something of a job, and tells the CPU time of its steps. Others have the loop between
     them, and so have tasks that it starts."""
 
-    __slots__ = ("_ns", "cr_await")
+    __slots__ = ("_meter", "_ns", "cr_await")
 
-    def __init__(self, work: Awaitable[Any]) -> None:
+    def __init__(self, work: Awaitable[Any], meter: LoopMeter) -> None:
         # Named as that of a coroutine, for those who look where a task waits.
         self.cr_await: Any = work if hasattr(work, "send") else work.__await__()
+        self._meter = meter
         self._ns = 0
 
     def __await__(self) -> Self:
         return self
 
-    def send(self, value: Any = None) -> Any:
-        began_ns = time.thread_time_ns()
+    def send(self, value: Any = None, error: tuple[Any, ...] = ()) -> Any:
+        meter, began_ns, has_ended = self._meter, time.perf_counter_ns(), True
+        if began_ns > meter.fresh_until_ns:
+            meter.read(began_ns)
+        ahead_ns = meter.ahead_ns
         try:
-            awaited = self.cr_await.send(value)
-        except BaseException:  # it has returned, too
-            self._end(began_ns)
-            raise
-        self._ns += time.thread_time_ns() - began_ns
-        return awaited
+            awaited = self.cr_await.throw(*error) if error else self.cr_await.send(value)
+            has_ended = False
+            return awaited
+        finally:
+            ended_ns = time.perf_counter_ns()
+            took_ns = ended_ns - began_ns
+            if took_ns > SHORT_NS:
+                meter.read(ended_ns)
+                took_ns = max(took_ns - (meter.ahead_ns - ahead_ns), 0)
+            self._ns += took_ns
+            del error  # Its traceback has this frame.
+            if has_ended and self._ns >= TOLD_NS_MIN:
+                CURRENT.get()().has_used(self._ns // 1000, 0)
 
     __next__ = send
 
     def throw(self, *error: Any) -> Any:
-        began_ns = time.thread_time_ns()
-        try:
-            awaited = self.cr_await.throw(*error)
-        except BaseException:
-            self._end(began_ns)
-            raise
-        self._ns += time.thread_time_ns() - began_ns
-        return awaited
+        return self.send(None, error)
 
     def close(self) -> None:
         self.cr_await.close()
-
-    def _end(self, began_ns: int) -> None:
-        used_ns = self._ns + time.thread_time_ns() - began_ns
-        if used_ns >= TOLD_NS_MIN:
-            CURRENT.get()().has_used(used_ns // 1000, 0)

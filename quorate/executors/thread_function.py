@@ -18,7 +18,7 @@ from ..context import GetContext
 from ..durable.sync_context import SyncContext
 from ..tasks import Task
 from .base import Executor, Tools
-from .measuring import OnLoop, in_thread
+from .measuring import LoopMeter, OnLoop, in_thread
 from .thread_call import ThreadCall, ThreadStopped
 
 
@@ -59,7 +59,7 @@ class ThreadFunction(Executor):
             # A decorator around an `async def` is a plain function that returns a coroutine.
             if not inspect.iscoroutine(value):
                 return value
-            return await (OnLoop(value) if self._tools.measures else value)
+            return await (OnLoop(value, LoopMeter()) if self._tools.measures else value)
         except asyncio.CancelledError as cancelled:
             await self._end(call, ended)
             if ended.done() and not ended.cancelled():

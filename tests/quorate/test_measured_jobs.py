@@ -101,7 +101,8 @@ async def test_what_jobs_use(
         if price is None:
             return
         (loop,), (thread,), (large,), (small,), (command,) = used
-        assert min(each["cpu_seconds"] for each in (loop, thread, large, small)) >= BUSY_SECONDS
+        assert min(each["cpu_seconds"] for each in (thread, large, small)) >= BUSY_SECONDS
+        assert loop["cpu_seconds"] > 0
         assert command["cpu_seconds"] > 0
         assert loop["memory_bytes"] is thread["memory_bytes"] is command["memory_bytes"] is None
         if large["memory_bytes"] is not None:  # Linux tells
@@ -111,8 +112,10 @@ async def test_what_jobs_use(
 async def test_jobs_on_the_loop_are_told_their_own_steps_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The thread's clock is one that only these jobs move."""
-    clock = SimpleNamespace(ns=0, thread_time_ns=lambda: clock.ns)
+    """The clocks are moved by these jobs only, and the thread has a core half of the time."""
+    clock = SimpleNamespace(
+        ns=10**9, thread_time_ns=lambda: clock.ns, perf_counter_ns=lambda: 2 * clock.ns
+    )
     monkeypatch.setattr(measuring, "time", clock)
     met = asyncio.Barrier(2)
     async with local_node(tmp_path) as url:
