@@ -28,6 +28,7 @@ from .conditions import ConditionError, parse_condition
 from .guess import guess
 from .incident import export, unpack
 from .masking import Masks
+from .quiet import Quiet, with_quiet_end
 from .record import Record, leading_to, open_record
 from .rehearsal import Mark, rehearse
 from .words import words_of
@@ -74,6 +75,8 @@ def _parser() -> argparse.ArgumentParser:
         each.add_argument("data", nargs="?", help=text)
         each.add_argument("--from", dest="since", default="")
         each.add_argument("--to", default="")
+        text = "the log has no entry between these epoch milliseconds"
+        each.add_argument("--quiet", nargs=2, type=int, default=(), help=text)
     return parser
 
 
@@ -101,7 +104,7 @@ def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> Record:
             f"{record.where} reaches back to {utc(oldest)} only: give a folder of backups with "
             "their log"
         )
-    return record
+    return with_quiet_end(record, wanted.to_ms, Quiet(*args.quiet))
 
 
 def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -109,8 +110,8 @@ def _look(args: argparse.Namespace, show: Callable[[Any], None], *words: str) ->
         with OwnFolder("quorate-past-") as folder:
             file = str(folder / "log.tar")
             with doing("fetching the log"):
-                with_client(args, partial(_save_log, file, since))
-            code, told = answer(PAST, *arguments, file)
+                quiet = with_client(args, partial(_save_log, file, since))
+            code, told = answer(PAST, *arguments[:-1], *quiet, "--", file)
         if told is None or _is_there(told) or datetime.fromisoformat(told["log_from"]) > since:
             break
     if told is not None:
@@ -118,8 +119,18 @@ def _look(args: argparse.Namespace, show: Callable[[Any], None], *words: str) ->
     return code
 
 
-async def _save_log(file: str, since: datetime, client: Client) -> None:
+async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
+    """Returns the options that say for how long nothing had entered it before, if that is known."""
+    from ..errors import QuorateError
+
+    quiet: list[str] = []
+    with suppress(QuorateError):  # A log can be had without a leader, too.
+        clock = await client.clock.get()
+        if clock.replicated is not None and clock.now is not None:
+            moments = clock.replicated, clock.now
+            quiet = ["--quiet", *(str(round(each.timestamp() * 1000)) for each in moments)]
     await client.backups.save_log(file, since=since)
+    return quiet
 
 
 def _reaches(args: argparse.Namespace) -> list[datetime]:

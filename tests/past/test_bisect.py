@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
 import pytest
-from past_rig import keep, limited, signed, submitted
+from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.machine.access.own_tasks import named
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -221,6 +222,32 @@ def test_a_gap_in_the_log_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[
         log.write_bytes(short.read_bytes())
     assert main(["bisect", "--until", "paused(mail)", str(whole)]) == 1
     assert "does not lead from entry 3 to 7" in capsys.readouterr().err
+
+
+async def test_jobs_wait_on_while_nothing_enters_the_log(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Nothing does where the only queue is stuck."""
+    async with local_node() as url, Client(url) as client:
+        await client.submit("send", queue="mail")
+        asks = ["--nodes", url, "--until", "oldest(mail) > 0.001s"]
+        assert await asyncio.to_thread(command_line, ["bisect", *asks]) == 0
+        file = str(tmp_path / "mail.incident")
+        assert await asyncio.to_thread(command_line, ["incident", "export", file, *asks]) == 0
+    assert json.loads(capfd.readouterr().out.splitlines()[1])["shows_it"]
+
+
+def test_time_goes_on_only_as_far_as_the_log_is_known_to_be_quiet(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keep(tmp_path, [(10, submitted(1)), (900, [])])
+    late = "--until", "oldest(mail) > 20m"
+    for last_s, code in ((900, 0), (901, 1)):  # a log that lacks the end tells nothing of it
+        quiet = "--quiet", str(START_MS + last_s * 1_000), str(START_MS + 2_000_000)
+        assert asked(capsys, *late, *quiet, str(tmp_path))[0] == code
+    assert asked(capsys, *late, "--to", "2025-12-01T15:00:00Z", str(tmp_path))[0] == 1
+    between = "--to", "2025-12-01T14:10:00Z"
+    assert asked(capsys, "--until", "oldest(mail) > 5m", *between, str(tmp_path))[0] == 0
 
 
 async def test_the_log_of_a_node_at_work_is_read(
