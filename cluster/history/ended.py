@@ -13,6 +13,7 @@ from itertools import chain, repeat
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.history.chunks.chunk import Values
 from cluster.history.chunks.columns import Blobs, Repeated
@@ -20,7 +21,7 @@ from cluster.history.record import FinishedJob, PastAttempt
 from cluster.machine.effects import Ended as Lot
 from cluster.machine.effects import EndedTogether, Finished
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage, SetRow
-from cluster.machine.jobs.lifecycle import COMPLETED, STATUS
+from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.model import Attempt, JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
@@ -152,16 +153,14 @@ class Part(msgspec.Struct, gc=False):
     def between(self, start: int, stop: int) -> Part:
         ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
         if together is not None:
-            outputs = together.outputs[start:stop]
-            together = EndedTogether(together.some, ids, together.finished_ms, outputs)
+            together = replace(together, ids=ids, outputs=together.outputs[start:stop])
         return Part(self.index, ids, rows, together)
 
     def some(self) -> tuple[Sequence[Finished], list[int]]:
         """Rows that are like all, but for payload and output, and for how many each stands."""
         if self.together is None:
             return self.rows, [1] * len(self.rows)
-        (first,) = self.together.some.rows(self.ids[:1], COMPLETED)
-        return [Finished(first, self.together.finished_ms)], [len(self.ids)]
+        return [self.together.first()], [len(self.ids)]
 
     def payloads(self) -> tuple[bytes, Sequence[int]]:
         if self.together is not None:
@@ -244,6 +243,8 @@ def _parts_of_lot(index: int, lot: Sequence[Finished]) -> Iterator[Part]:
         if isinstance(together, EndedTogether):
             yield Part(index, together.ids, (), together)
         elif rows:
+            if rows[0].job.id > rows[-1].job.id:  # a purge begins with the newest
+                rows = sorted(rows, key=lambda each: each.job.id)  # noqa: PLW2901
             yield Part(index, [each.job.id for each in rows], rows, None)
 
 
@@ -380,7 +381,7 @@ def _values_of_more(finished: list[Finished]) -> Values:
         "error_type": [each.error_type for each in finished],
         "error_message": [each.error_message for each in finished],
         "log": [each.log for each in finished],
-        "needs": [needs_bytes(each.needs) for each in finished],
+        "needs": [b"" if each.needs is None else needs_bytes(each.needs) for each in finished],
         "notes": [each.notes for each in finished],
         "uses": [each.uses for each in finished],
     }

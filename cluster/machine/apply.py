@@ -209,6 +209,9 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
     end more jobs, whose watchers are told, too."""
     ended, first = effects.jobs_finished, at
     while at < len(ended):
+        if (ids := ended.unmade_at(at)) and not state.tables.watched.has_any(ids):
+            at += len(ids)
+            continue
         if at > first and (at - first) % TOLD_AT_ONCE == 0:
             yield
         try:

@@ -73,27 +73,50 @@ class Ended(InRuns[Finished]):
         job = fact.job
         return job.kind, job.state, job.started_ms, fact.finished_ms
 
+    def add_all(self, others: list[Finished]) -> None:
+        """Without making any."""
+        for facts, together in others.pieces() if isinstance(others, Ended) else [(others, None)]:
+            if isinstance(together, EndedTogether):
+                self.add_unmade(together.first(), len(together.ids), together)
+            else:
+                self += facts
+
+    def job_ids(self, start: int = 0) -> list[int]:
+        """Of those from this place on, where a piece begins, without making any."""
+        ids: list[int] = []
+        for facts, together in self.pieces(start):
+            ids += [each.job.id for each in facts] if together is None else together.ids
+        return ids
+
 
 class EndedTogether(Struct, frozen=True, gc=False):
-    """Jobs of a slice that have completed. `outputs` is empty if none has one."""
+    """Jobs of a slice that have ended in the same way. `outputs` is empty if none has one."""
 
     some: Slice
     ids: Sequence[int]
     finished_ms: int
     outputs: Sequence[bytes | None]
+    state: int = COMPLETED
+    error_type: str = ""
+    error_message: str = ""
+
+    def first(self) -> Finished:
+        """Without its output."""
+        job = self.some.row(self.ids[0], self.state)
+        return Finished(job, self.finished_ms, None, self.error_type, self.error_message)
 
     def each(self) -> list[Finished]:
-        outputs = self.outputs or repeat(None)
-        return [
-            *map(Finished, self.some.rows(self.ids, COMPLETED), repeat(self.finished_ms), outputs)
-        ]
+        jobs, outputs = self.some.rows(self.ids, self.state), self.outputs or repeat(None)
+        errors = repeat(self.error_type), repeat(self.error_message)
+        return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *errors)]
 
 
 class Effects(Struct, gc=False):
     """What happened, in the order it happened within each column."""
 
     jobs_ready: list[Job | Block]  # may be assigned from now on
-    jobs_withdrawn: list[Job]  # left the ready queue without running (cancelled, expired)
+    # Left the ready queue without running (cancelled, expired); one may stand for all of a block.
+    jobs_withdrawn: list[Job]
     jobs_assigned: Began
     jobs_finished: Ended
     jobs_stopped: list[tuple[int, int, int]]  # (worker id, job id, attempt): stop it there

@@ -19,7 +19,7 @@ from cluster.machine.tables import Block, Job, Slice, Tables, Totals, new_row
 from cluster.machine.time.leaps import Leap
 from cluster.machine.time.wheel import DUE, Timers
 
-Rows = TypeVar("Rows", list[Job], Slice)
+Rows = TypeVar("Rows", list[Job], Slice, None)
 
 FIRST_ID = 1
 NO_JOBS = range(0)

@@ -95,8 +95,8 @@ class Metrics:
         for jobs, times in effects.jobs_assigned.parts():
             self._wait.observe_all([job.started_ms - job.run_at_ms for job in jobs], times)
         ended = effects.jobs_finished
-        if ended and effects.jobs_withdrawn:  # who waited for another try ended without running
-            waited = {job.id for job in effects.jobs_withdrawn}
+        # Who waited for another try ended without running.
+        if (gone := effects.jobs_withdrawn) and (waited := {j.id for j in gone if j.started_ms}):
             ended = Ended(each for each in ended if each.job.id not in waited)
         for first, count in ended.alike():
             if first.job.started_ms and first.job.state != lifecycle.CANCELLED:

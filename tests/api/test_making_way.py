@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 from api_fakes import Api
@@ -17,8 +18,8 @@ async def test_others_are_served_between_its_parts(
 ) -> None:
     rests: list[int] = []
 
-    async def rest(_: object, jobs: int) -> None:
-        rests.append(jobs)
+    async def rest(_: object, seconds: float) -> None:
+        rests.append(round(seconds * submission.IN_BLOCKS_PER_S))
         await api.submit()
 
     for module in (submission, resource):
@@ -38,7 +39,7 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
 ) -> None:
     begun: list[str] = []
 
-    async def rest(_: object, jobs: int) -> None:
+    async def rest(_: object, seconds: float) -> None:
         if not begun:
             worker = await api.worker(slots=3)
             begun.extend(str(each.job_id) for each in await worker.take())
@@ -56,14 +57,30 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
     assert (await api("POST", f"/v1/undo/{told['undo']}")).json["undone"] == 1_497
 
 
-async def test_it_rests_only_while_others_are_at_work(
-    api: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
     proposer = api.node.services.proposer
-    monkeypatch.setattr(submission, "BESIDE_PER_S", 0)  # a rest would raise
-    await submission.make_way(api.node.services, 1_000)
+    never: Any = None  # such a rest would raise
+    await submission.make_way(api.node.services, never)
     waiting = asyncio.ensure_future(proposer.propose(SubmitJobs([])))
     await asyncio.sleep(0)
-    with pytest.raises(ZeroDivisionError):
-        await submission.make_way(api.node.services, 1_000)
+    with pytest.raises(TypeError):
+        await submission.make_way(api.node.services, never)
     await waiting
+
+
+@pytest.mark.parametrize("in_blocks", [True, False])
+async def test_it_rests_for_longer_after_jobs_that_cost_more(
+    api: Api, monkeypatch: pytest.MonkeyPatch, in_blocks: bool
+) -> None:
+    rests_s: list[float] = []
+
+    async def rest(_: object, seconds: float) -> None:
+        rests_s.append(seconds)
+
+    monkeypatch.setattr(submission, "make_way", rest)
+    monkeypatch.setattr(resource, "make_way", rest)
+    job = {"name": "t"} if in_blocks else {"name": "t", "keys": {"customer": "c"}}
+    await api("POST", "/v1/jobs/batch", {"jobs": [job] * 2_000})
+    told = (await api("POST", "/v1/queues/default/purge", {})).json
+    assert (await api("POST", f"/v1/undo/{told['undo']}")).json["undone"] == 2_000
+    assert sum(rests_s) == pytest.approx(2 * submission.rest_s(2_000, in_blocks=in_blocks))

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+from itertools import chain
+from random import Random
 from typing import Any
 
 import pytest
 from machine_replicas import dump
 from machine_undo import begun, opened, tell, undo_all
 
+from cluster.history.ended import record_of
 from cluster.machine import commands as c
-from cluster.machine.jobs import submission
+from cluster.machine import invariants, snapshot, views
+from cluster.machine.apply import apply
+from cluster.machine.effects import ready_rows
+from cluster.machine.jobs import lifecycle, submission
+from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
 from cluster.machine.jobs.storage.groups import MixedGroup
 from cluster.machine.model import JobSpec
 from cluster.machine.results import PerJob, Rejected
 from cluster.machine.state import State
 from cluster.machine.undo import returning
+from cluster.machine.undo.log import BeginUndo, Undo
 
 BY_CUSTOMER = c.SubmitMixed([MixedGroup(JobSpec("call"), [b"c"] * 30, priorities=b"\1\2\3" * 10)])
 LATER_MS = 90_000
+SEEDS = 12
 
 
 def _submitted() -> tuple[State, list[int]]:
@@ -49,10 +58,107 @@ def test_many_at_a_time_are_as_one_by_one(
 ) -> None:
     _, ids = _submitted()
     wanted = [job_id for job_id in ids if with_running or job_id not in (2, 3)]
+    monkeypatch.setattr(returning, "return_blocks", lambda *_: [])  # it leaves other bytes
     together = _history(wanted, later_ms)
-    monkeypatch.setattr(submission, "cancel_alike", lambda *_: ())
-    monkeypatch.setattr(returning, "live_again", lambda *_: False)
+    _one_by_one(monkeypatch)
     assert together == _history(wanted, later_ms)
+
+
+def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(submission, "cancel_in_blocks", lambda *_: False)
+    monkeypatch.setattr(submission, "cancel_alike", lambda *_: ())
+    monkeypatch.setattr(returning, "return_blocks", lambda *_: [])
+    monkeypatch.setattr(returning, "live_again", lambda *_: False)
+
+
+class Story:
+    """Batches are submitted, begun, cancelled and brought back, by seed. `seen` is all that anybody
+    could have learnt, whether jobs lie in rows or in blocks."""
+
+    def __init__(self, seed: int) -> None:
+        self.state, self.seen, self.without_rows = begun(), list[Any](), 0
+        self._random, self._undos, self._batches = Random(seed), list[int](), list[range]()
+        steps = (self._submit, self._cancel, self._cancel, self._undo, self._assign, self._wait)
+        for step in (self._submit, *self._random.choices(steps, k=16)):
+            step()
+
+    def _tell(self, *commands: Any, later_ms: int = 1) -> list[Any]:
+        state = self.state
+        results, effects = apply(state, c.Batch(1, state.now_ms + later_ms, [*commands]))
+        for lot in (effects.jobs_finished, effects.jobs_undone):
+            self.without_rows += len(getattr(lot, "unmade", ()))
+            self.seen.append(sorted((record_of(each, 1) for each in lot), key=lambda r: r.job_id))
+        invariants.check(state)
+        jobs = [views.job(state, job_id) for job_id in sorted(state.tables.jobs)]
+        ready = sorted(job.id for job in ready_rows(effects))
+        self.seen += [results, state.digest, jobs, ready, len(effects.jobs_withdrawn)]
+        self.seen += [[*state.tables.undo_log.records()], repr(state.totals)]
+        if self._random.random() < 0.2:
+            self.state = snapshot.load([dump(state)])
+        return results
+
+    def _submit(self) -> None:
+        choice, now_ms = self._random.choice, self.state.now_ms
+        for _ in range(3):
+            width, count = choice((0, 3, 3, 3, 3, 20_000)), choice((2, 9, 17, 17, 30, 30))
+            payloads = [b"%d" % n * choice((1, 2)) + b"x" * width for n in range(count)]
+            spec = JobSpec(choice(("mail", "report")), priority=choice((5, 5, 3)))
+            run_at_ms = choice((0, now_ms + LATER_MS))
+            expires_ms = choice((*[0] * 9, now_ms + 3 * LATER_MS))
+            (told,) = self._tell(c.SubmitJobs([c.JobGroup(spec, payloads, run_at_ms, expires_ms)]))
+            self._batches.append(range(told.first, told.first + count))
+        if self._random.random() < 0.3:
+            awaited = (Dependency(choice(sorted(self.state.tables.jobs))),)
+            self._tell(c.SubmitLinked([LinkedGroup(spec, [b"a"] * 10, depends_on=awaited)]))
+        if self._random.random() < 0.3:
+            follower = Callback(JobSpec("clean"), b"{}")
+            self._tell(c.SubmitLinked([LinkedGroup(spec, [b"f"] * 10, on_failure=follower)]))
+
+    def _some(self, ids: list[int]) -> list[int]:
+        start = self._random.randint(0, len(ids))
+        return ids[start : start + self._random.choice((10, 30, 200))]
+
+    def _cancel(self) -> None:
+        ids = self._some(sorted(self.state.tables.jobs))
+        if self._random.random() < 0.8:  # as mostly: whole batches, or parts of them
+            batches = self._random.sample(self._batches, self._random.choice((1, 1, 2)))
+            ids = sorted(chain(*batches))[self._random.choice((0, 0, 4)) :]
+        ids = self._random.choice((ids, ids[::-1], ids[::-1], ids[20:] + ids[:20], ids + ids[:9]))
+        if not self._undos or self._random.random() < 0.7:
+            self._undos.append(self._tell(BeginUndo("cancel"))[0].number)
+        undo_id = self._random.choice((0, *self._undos[-1:] * 5))
+        self._tell(c.CancelJobs(ids, "purged", undo_id, self._random.random() < 0.5))
+
+    def _undo(self) -> None:
+        for undo_id in self._undos[-2:]:
+            for page in self.state.tables.undo_log.open_pages(undo_id):
+                self._tell(Undo(undo_id, page.number))
+
+    def _assign(self) -> None:
+        jobs = self.state.tables.jobs
+        ready = [job_id for job_id in sorted(jobs) if jobs[job_id].state == lifecycle.READY]
+        self._tell(c.AssignJobs(1, self._some(ready)[:12]))
+
+    def _wait(self) -> None:
+        self._tell(later_ms=LATER_MS // 2)
+
+
+def test_jobs_without_rows_are_as_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So releases that make rows agree with this one."""
+    stories = [Story(seed) for seed in range(SEEDS)]
+    assert sum(story.without_rows for story in stories) > SEEDS
+    _one_by_one(monkeypatch)
+    for seed, story in enumerate(stories):
+        assert story.seen == Story(seed).seen, f"seed {seed}"
+
+
+def test_a_purged_batch_comes_back_as_small_as_it_was() -> None:
+    state = begun()
+    tell(state, c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"%d" % n for n in range(3_000)])]))
+    undo_id = opened(state)
+    tell(state, c.CancelJobs(sorted(state.tables.jobs, reverse=True), "purged", undo_id))
+    undo_all(state, undo_id)
+    assert state.tables.jobs.in_blocks == len(state.tables.jobs) == 3_000
 
 
 def test_a_job_that_is_named_twice_is_cancelled_once() -> None:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from cluster.history import History, HistoryError, PastEvent
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
-from cluster.machine.effects import Effects, Finished
+from cluster.machine.effects import Effects, Ended, Finished
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.chronicle import LAUNCHES
 from cluster.machine.state import State
@@ -116,6 +116,11 @@ class Archivist:
 
 def _with_undone(effects: Effects) -> list[Finished]:
     """A job has one row of a log entry: if it ended again in the same one, its first end stays."""
-    both = [*effects.jobs_undone, *effects.jobs_finished]
+    together = Ended()
+    together.add_all(effects.jobs_undone)
+    together.add_all(effects.jobs_finished)
+    if len({*together.job_ids()}) == len(together):  # as mostly: then none needs a row
+        return together
+    both = [*together]
     times = Counter(each.job.id for each in both)
     return [each for each in both if times[each.job.id] == 1]

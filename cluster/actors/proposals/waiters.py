@@ -54,8 +54,8 @@ class Waiters:
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._waiting:
-            for finished in effects.jobs_finished:
-                self._resolve(finished.job.id)
+            for job_id in filter(self._waiting.__contains__, effects.jobs_finished.job_ids()):
+                self._resolve(job_id)
             for workflow_id in effects.others_ended:
                 self._resolve(workflow_id)
 

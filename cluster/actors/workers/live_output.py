@@ -142,10 +142,10 @@ class LiveBoard:
     def _on_effects(self, effects: Effects, index: int) -> None:
         if not self._progress and not self._logs and not self.awaited:
             return
-        for finished in effects.jobs_finished:
-            self._forget_progress(finished.job.id)
-            self._forget_log(finished.job.id)
-            self._forget_wait(finished.job.id)
+        for job_id in effects.jobs_finished.job_ids():
+            self._forget_progress(job_id)
+            self._forget_log(job_id)
+            self._forget_wait(job_id)
         for job in effects.jobs_ready:
             if isinstance(job, Job):  # nobody in a block ever ran
                 self._forget_progress(job.id)

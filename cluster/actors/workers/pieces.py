@@ -311,10 +311,10 @@ class PieceBoard:
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._sent or self._readers:
-            for finished in effects.jobs_finished:
-                if finished.job.id in self._sent:
-                    self._keep_a_while(finished.job.id)
-                self._wake(finished.job.id)
+            for job_id in effects.jobs_finished.job_ids():
+                if job_id in self._sent:
+                    self._keep_a_while(job_id)
+                self._wake(job_id)
 
     def _on_restored(self, state: State) -> None:
         for job_id in self._readers:

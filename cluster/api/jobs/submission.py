@@ -24,8 +24,16 @@ from cluster.api.jobs.keys import Said, beside_jobs
 from cluster.api.jobs.links import submit_linked
 from cluster.api.jobs.unique_keys import give_to_tasks
 from cluster.api.routing import Header
-from cluster.machine.commands import Command, JobGroup, MixedGroup, SubmitJobs, SubmitMixed
+from cluster.machine.commands import (
+    CancelJobs,
+    Command,
+    JobGroup,
+    MixedGroup,
+    SubmitJobs,
+    SubmitMixed,
+)
 from cluster.machine.durable.records import AdvanceFunctions
+from cluster.machine.jobs.ending.in_blocks import runs_of
 from cluster.machine.jobs.keys.relays import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.requests import LinkedGroup
@@ -78,7 +86,8 @@ class WholeKey(RequestKey):
 NO_KEY = RequestKey()
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
-BESIDE_PER_S = 2_000  # jobs of one request about thousands, while others are at work: 3 % of it
+# Jobs of a request about thousands, while others are at work: 2 % of what two slow cores do.
+ROWS_PER_S, IN_BLOCKS_PER_S = 1_000, 5_000
 MANY_PATIENCE_S = 60.0  # of clients that send such a request, also to a node that forwards it
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
@@ -147,8 +156,10 @@ async def propose_in_parts(
     asked = len(job_ids) if len(job_ids) > PART_JOBS else 0
     with one_entry(asked, services.raft.feature_level) as tell:
         for start in range(0, len(job_ids), PART_JOBS):
+            part = command(job_ids[start : start + PART_JOBS])
+            in_blocks = type(part) is CancelJobs and runs_of(services.raft.state, part.job_ids)
             try:
-                result = await propose(services, command(job_ids[start : start + PART_JOBS]))
+                result = await propose(services, part)
             except (NotLeader, Overloaded, ProblemError):
                 if not start:
                     raise
@@ -156,14 +167,19 @@ async def propose_in_parts(
             tell(result.codes)
             codes += result.codes
             if asked:
-                await make_way(services, len(result.codes))
+                await make_way(services, rest_s(len(result.codes), in_blocks=bool(in_blocks)))
     return codes
 
 
-async def make_way(services: Services, jobs: int) -> None:
-    """After so many jobs of thousands: what others want done meanwhile keeps its pace."""
+def rest_s(jobs: int, *, in_blocks: bool) -> float:
+    """What is due to others after so many jobs of thousands."""
+    return jobs / (IN_BLOCKS_PER_S if in_blocks else ROWS_PER_S)
+
+
+async def make_way(services: Services, seconds: float) -> None:
+    """What others want done meanwhile keeps its pace."""
     if services.proposer.is_busy:
-        await asyncio.sleep(jobs / BESIDE_PER_S)
+        await asyncio.sleep(seconds)
 
 
 async def submit(

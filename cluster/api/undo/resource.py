@@ -16,13 +16,14 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import find_job
-from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose
+from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose, rest_s
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.opening import NEEDS, is_own
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import Rejected
-from cluster.machine.undo.former import ids_in
+from cluster.machine.undo.blocks import runs_of
+from cluster.machine.undo.former import Former, ids_in
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from quorate.wire.base import Items
 from quorate.wire.many_jobs import ItemResult
@@ -95,10 +96,10 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
         return TakeBackAnswer(count, entry.lost)
     with one_entry(entry.jobs, services.raft.feature_level) as tell:
         for some in _together(pages):
-            await asyncio.gather(*(_take_back(call, page) for page in some))
+            rests_s = await asyncio.gather(*(_take_back(call, page) for page in some))
             tell((0,))
             if entry.jobs > PART_JOBS:
-                await make_way(services, sum(page.jobs for page in some))
+                await make_way(services, sum(rests_s))
     undone = log.entries[entry.id].undone if entry.id in log.entries else 0
     pages = log.open_pages(entry.id)
     if any(page.tried < undone for page in pages):  # some wait for others that came back
@@ -147,25 +148,29 @@ def _answer(
     return TakeBackAnswer(undone, count, items)
 
 
-async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> None:
+async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
+    """Returns how long others should have the cluster for it."""
     services, is_cancelled = call.services, page.kind == "cancelled"
     if _log(services).pages.get(page.undo_id, {}).get(page.number) is not page:
-        return  # another request was faster
-    completed = await _completed(call, page) if is_cancelled else []
+        return 0.0  # another request was faster
+    former = page.former() if is_cancelled else None
+    completed = await _completed(call, former) if former else []
+    in_blocks = bool(former and runs_of(services.raft.state, former))
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))
         except ProblemError as problem:
             if problem.code != "unknown_undo":  # another request was faster
                 raise
+    return rest_s(page.jobs, in_blocks=in_blocks)
 
 
-async def _completed(call: Call[TakeBackRequest, Query], page: UndoPage) -> list[int]:
+async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list[int]:
     """The jobs that others waited for and that have completed since: only the history knows, and if
     this node has not been there for long, only that of another one."""
     services = call.services
     live, completed, missing = services.raft.state.tables.jobs, list[int](), list[str]()
-    for job_id in sorted({i for row in page.former().waits for i in row.open if i not in live}):
+    for job_id in sorted({i for row in former.waits for i in row.open if i not in live}):
         try:
             view = await find_job(services, job_id)
         except NotHereError:

@@ -166,8 +166,11 @@ class Repeated(list[Any]):
 def pack(values: Sequence[Any]) -> Column:
     """The column of these values, which are all of one type (or bytes and None)."""
     if isinstance(values, Blobs):
+        count, (first,) = len(values.lengths), values.first(1)
+        if values.lengths.count(len(first)) == count and values.data == first * count:
+            return Same(first)
         if _are_few(values.first(SAMPLE_ROWS)):
-            return pack(values.first(len(values.lengths)))
+            return pack(values.first(count))
         return Joined(_lengths(values.lengths), values.data)
     first = values[0]
     if _is_same(values):

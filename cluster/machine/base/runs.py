@@ -66,14 +66,20 @@ class InRuns(list[T], Generic[T]):
         if at < len(self):
             yield super().__getitem__(slice(at, len(self))), 1
 
-    def pieces(self) -> Iterator[tuple[list[T], Together[T] | None]]:
-        """All of them without making any: neighbours that exist, or those that do not."""
-        at = 0
+    def pieces(self, at: int = 0) -> Iterator[tuple[list[T], Together[T] | None]]:
+        """From a place on, without making any: neighbours that exist, or those that do not."""
         for start, together in self.unmade.items():
+            if start < at:
+                continue
             yield super().__getitem__(slice(at, start)), None
             yield [], together
             at = start + len(together.ids)
         yield super().__getitem__(slice(at, len(self))), None
+
+    def unmade_at(self, place: int) -> Sequence[int]:
+        """The ids of the neighbours that begin here and do not exist; empty if there are none."""
+        together = self.unmade.get(place)
+        return () if together is None else together.ids
 
     def like_last(self) -> T:
         """One that is like the last."""

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 from cluster.machine.base.steps import at_once
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.table import JobTable
 
 if TYPE_CHECKING:
-    from cluster.machine.jobs.storage.blocks import Block
     from cluster.machine.jobs.storage.rows import Job, SpecRow
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
@@ -207,7 +207,7 @@ class Listing:
             if self._kinds is None or id(block.kind) in self._kinds:
                 self._in_left -= block.live
                 if block.state in self._states:
-                    yield from (i for i in reversed(list(block.ids())) if i < top)
+                    yield from reversed([*takewhile(top.__gt__, block.ids())])
 
     def in_steps(self, top: int, limit: int) -> Generator[None, None, list[int]]:
         """The first `limit` ids of `below`. Where it yields, others may run and change the table:
@@ -258,15 +258,18 @@ class Listing:
 
 def still_fitting(state: State, ids: Iterable[int], wanted: JobFilter) -> list[int]:
     """Those of these jobs that live and fit. Jobs of a block are alike, so none gets a row."""
-    jobs, found, block = state.tables.jobs, list[int](), None
+    jobs, found, like = state.tables.jobs, list[int](), range(0)
+    fits = False  # all of `like`
     for job_id in ids:
-        job: Job | Block | None = jobs.row(job_id)
-        if job is None:
-            if block is None or not block.holds(job_id):
-                block = jobs.block_of(job_id)
-            job = block
-        if job is None or not wanted.matches(job.state, job.kind.spec):
-            continue
-        if wanted.fits(job.created_ms, job.extra.schedule_id if job.extra is not None else ""):
+        if job_id not in like:
+            job = jobs.find(job_id)
+            like = job.around(job_id) if isinstance(job, Block) else range(0)
+            fits = job is not None and _fits(job, wanted)
+        if fits:
             found.append(job_id)
     return found
+
+
+def _fits(job: Job | Block, wanted: JobFilter) -> bool:
+    schedule_id = job.extra.schedule_id if job.extra is not None else ""
+    return wanted.matches(job.state, job.kind.spec) and wanted.fits(job.created_ms, schedule_id)

@@ -18,6 +18,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.in_blocks import cancel_in_blocks
 from cluster.machine.jobs.ending.together import cancel_alike
 from cluster.machine.jobs.keys import unique
 from cluster.machine.jobs.keys.following import submit_following, take_place
@@ -131,6 +132,9 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         if start:
             yield
         some = command.job_ids[start : start + CANCELLED_AT_ONCE]
+        if cancel_in_blocks(state, some, command.reason, effects):
+            codes += [0] * len(some)
+            continue
         rows = state.own_all(some)
         has_begun = _begun(rows) if command.only_pending else ()
         if command.undo_id:

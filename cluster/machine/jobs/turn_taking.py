@@ -46,7 +46,7 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
     changed, state.locks_changed = state.locks_changed, {}
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
-    over = [finished.job.id for finished in effects.jobs_finished[ended_from:]]
+    over = effects.jobs_finished.job_ids(ended_from)
     if stopping:
         over = [job_id for job_id in over if job_id not in stopping]
     ended = attempts + over

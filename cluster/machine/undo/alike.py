@@ -23,12 +23,8 @@ def live_again(state: State, former: Former, letters: Sequence[DeadJob], effects
     tables, jobs = state.tables, [letter.job for letter in letters]
     ids = [job.id for job in jobs]
     own = {*ids}
-    has_more = (
-        former.needs or former.waits or former.callbacks or former.steps
-        or former.checkpoints or former.functions or former.callers
-    )  # fmt: skip
     if (
-        has_more
+        former.has_more
         or any(
             job.extra is not None
             or job.state not in lifecycle.REASON

@@ -55,6 +55,14 @@ class Former(Struct, array_like=True, gc=False):
     marks: dict[int, int] = {}
     spent: dict[int, SpentByJob] = {}
 
+    @property
+    def has_more(self) -> bool:
+        """Whether anything stood beside the rows of these jobs, which were live."""
+        return bool(
+            self.needs or self.waits or self.callbacks or self.steps
+            or self.checkpoints or self.functions or self.callers
+        )  # fmt: skip
+
     def jobs(self) -> list[DeadJob]:
         return list(letters_in(self.letters))
 

@@ -24,6 +24,7 @@ from cluster.machine.results import Numbered, Rejected, Result, Undone
 from cluster.machine.time.shift import is_named, unnamed
 from cluster.machine.time.wheel import DEADLINE, EXPIRE
 from cluster.machine.undo.alike import live_again
+from cluster.machine.undo.blocks import return_blocks
 from cluster.machine.undo.former import SKIPPED, Former, mark
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.undo.rejoining import bury_again, can_rejoin, have_begun, rejoin, undos_of
@@ -103,8 +104,14 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         codes = yield from _stop_followers(state, page.named(), effects)
         return _named(log, page, codes)
     former = page.former()
-    beside = Beside.of(former, command.completed)
-    way = _WAYS[page.kind]
+    if page.kind == "cancelled" and (ids := return_blocks(state, former, effects)):
+        log.count_undone(page.undo_id, len(ids))
+        return Undone(ids, [0] * len(ids))
+    return (yield from _one_by_one(state, page, Beside.of(former, command.completed), effects))
+
+
+def _one_by_one(state: State, page: UndoPage, beside: Beside, effects: Effects) -> Steps[Result]:
+    log, former, way = state.tables[UndoLog], beside.former, _WAYS[page.kind]
     codes, letters = dict[int, int](), sorted(former.jobs(), key=lambda letter: letter.job.id)
     if way is _replayed_no_more and state.level >= BILLS:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}

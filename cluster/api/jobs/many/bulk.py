@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import repeat
 
 import msgspec
 from msgspec.structs import replace
@@ -63,6 +64,8 @@ async def items_of(
     services: Services, chosen: Selection, codes: list[int], status: str
 ) -> list[ItemResult]:
     """One item per job; `codes` are of those that had a valid id, in order."""
+    if len(codes) == len(chosen.ids) and not any(codes):  # as mostly
+        return [*map(ItemResult, chosen.shown, repeat(True), repeat(status))]
     answers, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
     for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
         await slices.step()

@@ -24,9 +24,11 @@ from cluster.machine.jobs.links import watchers
 from cluster.machine.jobs.storage.columns import (
     JobColumns,
     at,
+    columns_for_many,
     job_columns,
     job_extra,
     job_rows,
+    repeated,
     spread,
     weight,
 )
@@ -194,6 +196,15 @@ def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
         [letter.error_message for letter in letters],
         [letter.log for letter in letters],
     )
+
+
+def for_many(
+    some: DeadColumns, times: list[int], ids: list[int], payloads: list[bytes]
+) -> DeadColumns:
+    """The columns of these jobs, of which so many are like each of `some`."""
+    jobs = columns_for_many(some.jobs, times, ids, payloads)
+    ends = (some.finished_ms, some.error_types, some.error_messages, some.logs)
+    return DeadColumns(some.specs, jobs, *(repeated(column, times) for column in ends))
 
 
 def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:

@@ -46,6 +46,12 @@ class DependentTable(Rows[int, Dependents]):
         row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
         return row if row is not None and job_id < row.first + row.count else None
 
+    def has_any(self, job_ids: range) -> bool:
+        """Whether any of these jobs has a row."""
+        at = self._sorted.bisect_left(job_ids.stop)
+        row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
+        return row is not None and row.first + row.count > job_ids.start
+
     def open_of(self, job_id: int) -> tuple[int, ...]:
         """The jobs that must complete before this one."""
         row = self.of(job_id)

@@ -9,7 +9,7 @@ loaded from a snapshot, and registers with `on_end` what is called.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from sortedcontainers import SortedDict
@@ -71,6 +71,13 @@ class Watched:
             if job_id < end and watcher not in found:
                 found.append(watcher)
         return sorted(found) if len(found) > 1 else found
+
+    def has_any(self, job_ids: Sequence[int]) -> bool:
+        """Whether any of these jobs is watched, or as one of a run any between them."""
+        if self._single and not self._single.keys().isdisjoint(job_ids):
+            return True
+        at = self._runs.bisect_right(max(job_ids)) if self._runs else 0
+        return bool(at and self._runs.peekitem(at - 1)[1][0] > min(job_ids))
 
     def run_of(self, job_id: int) -> int:
         """The first job of the run that this one is in."""

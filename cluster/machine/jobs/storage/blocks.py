@@ -3,7 +3,7 @@
 A pending job that nobody has touched differs from its neighbours in its id and its payload only. So
 a block keeps one blob of payloads with the places where they end, and everything else once. A job
 gets a row of its own when something happens to it alone: it is assigned, cancelled, it expires.
-From then on it is gone from its block, for good.
+From then on it is gone from its block, for good; an undo makes another one.
 """
 
 from __future__ import annotations
@@ -83,6 +83,11 @@ class Block(Struct, gc=False):
         at = self.gone.find(1, job_id - self.id, end - self.id)
         return self.id + at if at >= 0 else end
 
+    def around(self, job_id: int) -> range:
+        """This job of the block and its neighbours, as far as none between them has left."""
+        before = -1 if self.gone is None else self.gone.rfind(1, 0, job_id - self.id)
+        return range(self.id + before + 1, self.next_gone(job_id, self.end))
+
     def count(self, start: int, end: int) -> int:
         """How many jobs from one id to before another are here."""
         gone = self.gone
@@ -103,6 +108,11 @@ class Block(Struct, gc=False):
         if not are_neighbours(found):
             del found[next(n for n in range(count) if found[n] != expected[n]) :]
         return found
+
+    def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
+        """Of a `run`."""
+        at = ids[0] - self.id
+        return cut(self.payloads, self.ends[at : at + len(ids) + 1])
 
     def look(self, job_id: int) -> Job:
         """The job as a row. Only to be read: the block does not know it."""
@@ -131,6 +141,20 @@ class Block(Struct, gc=False):
             self.left.update(zip(ids, rows, strict=True))
         self._book_gone(ids)
         return rows
+
+    def is_plain(self, ids: range) -> bool:
+        """Whether these jobs wait for nothing but their turn, and nobody has taken any."""
+        if self.extra is not None or self.run_at_ms == lifecycle.FOR_JOBS_MS:
+            return False
+        return ids.start >= self.lent and (not self.shown or self.shown.keys().isdisjoint(ids))
+
+    def leave_together(self, ids: range) -> Slice:
+        """As `leave` without rows, for jobs that are plain and about to end."""
+        at = ids.start - self.id
+        ends = self.ends[at : at + len(ids) + 1]
+        some = Slice(self.look(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
+        self._book_gone(ids)
+        return some
 
     def start(
         self,
@@ -202,13 +226,11 @@ class Block(Struct, gc=False):
         started_ms: int = 0,
         timer: Timer | None = None,
     ) -> list[Job]:
-        at = ids[0] - self.id
-        payloads = cut(self.payloads, self.ends[at : at + len(ids) + 1])
         like = Job(
             0, self.kind, b"", self.state if state < 0 else state, self.created_ms, self.run_at_ms,
             attempt, 0, 0, started_ms, timer,
         )  # fmt: skip
-        rows = rows_like(like, ids, payloads, like.state, worker_ids)
+        rows = rows_like(like, ids, self.payloads_of(ids), like.state, worker_ids)
         extra = self.extra
         if extra is not None:
             for row in rows:

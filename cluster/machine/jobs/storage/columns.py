@@ -7,10 +7,11 @@ number. Fields are appended with defaults, never reordered.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.model import Attempt
@@ -84,6 +85,23 @@ def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> J
         [_extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
         apart,
     )
+
+
+def columns_for_many(
+    some: JobColumns, times: list[int], ids: list[int], payloads: list[bytes]
+) -> JobColumns:
+    """The columns of these jobs, of which so many are like each of `some`; none has an extra."""
+    shared = {
+        name: repeated(column, times)
+        for name, column in asdict(some).items()
+        if name not in ("ids", "payloads") and column and isinstance(column, list)
+    }
+    return replace(some, ids=ids, payloads=payloads, **shared)
+
+
+def repeated(values: Sequence[Any], times: list[int]) -> list[Any]:
+    """Each value so many times."""
+    return [*chain.from_iterable(map(repeat, values, times))]
 
 
 def _column(values: list[int]) -> Column:

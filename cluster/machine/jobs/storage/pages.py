@@ -50,6 +50,10 @@ class Pages(Mapping[int, Job]):
         """Rows of neighbours, and of this job if it is here at all."""
         return self.pages.get(job_id >> PAGE_BITS, NO_PAGE)
 
+    def has_any(self, ids: range) -> bool:
+        numbers = range(ids[0] >> PAGE_BITS, (ids[-1] >> PAGE_BITS) + 1)
+        return not all(self.pages.get(number, NO_PAGE).keys().isdisjoint(ids) for number in numbers)
+
     def is_disjoint(self, other: Pages) -> bool:
         """Whether no job is in both."""
         return all(
@@ -140,6 +144,13 @@ class Apart(Pages):
 
     def page_of(self, job_id: int) -> Mapping[int, Job]:
         return self.by_number.get(job_id >> PAGE_BITS, NO_PAGE)
+
+    def has_any(self, ids: range) -> bool:
+        """Closed slices stay so."""
+        return super().has_any(ids) or any(
+            first < ids.stop and first + some.left > ids.start
+            for first, some in self._firsts.items()
+        )
 
     def _open(self) -> None:
         closed, self.closed, self._firsts = self.closed, {}, {}

@@ -125,6 +125,13 @@ class JobTable(Mapping[int, Job]):
             at = block.end
         return True
 
+    def is_free(self, job_ids: range) -> bool:
+        """Whether a block may have these ids: none lives, and no other block reaches there."""
+        at = self.blocks.bisect_left(job_ids.stop)
+        if at and self.blocks.peekitem(at - 1)[1].end > job_ids.start:
+            return False
+        return not (self.rows.has_any(job_ids) or self.apart.has_any(job_ids))
+
     # -- changing --------------------------------------------------------------------------------
 
     def add(self, job: Job) -> None:
@@ -143,15 +150,15 @@ class JobTable(Mapping[int, Job]):
         """Put the same job into another row."""
         self.home_of(job.id).put(job)
 
-    def take_out(self, block: Block, ids: Sequence[int], rows: list[Job] | Slice) -> None:
-        """These jobs just left the block; one that is empty now goes. Whoever calls this sees to
-        the block's timer."""
+    def take_out(self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None) -> None:
+        """These jobs just left the block, or without `rows` the table; one that is empty now goes.
+        Whoever calls this sees to the block's timer."""
         self.in_blocks -= len(ids)
         if not block.live:
             del self.blocks[block.id]
         if isinstance(rows, Slice):
             self.apart.put_slice(rows)
-        else:
+        elif rows is not None:
             self.apart.put_run(ids, rows)
 
     def remove(self, job_id: int) -> None:

@@ -1,0 +1,89 @@
+"""Jobs that wait in blocks are cancelled there, and none gets a row: a purge of a million takes
+from others a tenth of what rows would.
+
+The state is the same afterwards as if each had been by itself, down to the bytes of the undo log.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+from cluster.machine.effects import EndedTogether
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.beside import have_more
+from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
+from cluster.machine.jobs.storage.blocks import BLOCK_JOBS_MIN, Block
+from cluster.machine.undo.former import Former
+from cluster.machine.undo.log import PAGE_BYTES
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+CANCEL = lifecycle.transitions("cancel")
+
+
+class Run(NamedTuple):
+    """Neighbours in a block."""
+
+    block: Block
+    ids: range
+
+
+def runs_of(state: State, job_ids: list[int]) -> list[Run]:
+    """Where these jobs are, by growing ids. Empty if any of them needs a closer look."""
+    tables, found, at = state.tables, list[Run](), 0
+    ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
+    while at < len(ids):
+        block = tables.jobs.block_of(ids[at])
+        if block is None or (len(found) + 1) * BLOCK_JOBS_MIN > len(ids):
+            return []
+        run = range(ids[at], ids[at] + len(block.run(ids, at)))
+        if (
+            (found and run.start < found[-1].ids.stop)
+            or not block.is_plain(run)
+            or tables.watched.has_any(run)
+            or tables.dependents.has_any(run)
+        ):
+            return []
+        found.append(Run(block, run))
+        at += len(run)
+    return [] if have_more(tables, ids) else found
+
+
+def cancel_in_blocks(state: State, job_ids: list[int], reason: str, effects: Effects) -> bool:
+    """As `cancel_one` for each, after the undo log has got them. False, with nothing changed, if
+    any needs a closer look."""
+    tables, runs = state.tables, runs_of(state, job_ids)
+    if not runs or (tables.undo_log.writes_to and not _write_down(state, job_ids, runs)):
+        return False
+    for block, ids in runs:
+        some = block.leave_together(ids)
+        state.take_out(block, ids, None)
+        tables.count_kind(block.kind, block.state, -len(ids))
+        block.kind.jobs -= len(ids)
+        if not block.kind.jobs:
+            tables.forget_spec(block.kind)
+        some.like.state = after = CANCEL[block.state]
+        effects.jobs_withdrawn += [some.like] * len(ids)
+        ended = EndedTogether(some, ids, state.now_ms, (), after, "cancelled", reason)
+        effects.jobs_finished.add_unmade(ended.first(), len(ids), ended)
+    state.totals.cancelled += len(job_ids)
+    return True
+
+
+def _write_down(state: State, job_ids: list[int], runs: list[Run]) -> bool:
+    """As `UndoLog.keep_live`; False if that makes more than one page of them."""
+    log = state.tables.undo_log
+    payloads = [*chain.from_iterable(block.payloads_of(ids) for block, ids in runs)]
+    if runs[0].ids[0] < log.writes_to < runs[-1].ids[-1] or sum(map(len, payloads)) > PAGE_BYTES:
+        return False
+    if job_ids[0] > job_ids[-1]:
+        runs, payloads = runs[::-1], payloads[::-1]
+    letters = [DeadJob(block.look(ids[0]), state.now_ms, "", "") for block, ids in runs]
+    for letter, (block, _) in zip(letters, runs, strict=True):
+        letter.job.timer = block.timer
+    times = [len(ids) for _, ids in runs]
+    log.write("cancelled", Former(for_many(columns_of(letters), times, job_ids, payloads)))
+    return True
