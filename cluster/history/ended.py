@@ -197,12 +197,15 @@ class EndedInParts(Ended):
     def values(self, start: int, stop: int) -> Values:
         parts = [*self._between(start, stop)]
         some, indexes, times = list[Finished](), list[int](), list[int]()
+        have_rows = not any(part.together for part in parts)  # others, elsewhere, have none
         for part in parts:
             rows, each_times = part.some()
             some += rows
             times += each_times
             indexes += [part.index] * len(rows)
         values = Ended(some, indexes).values(0, len(some))
+        if have_rows:
+            return values
         for name, column in values.items():
             if len(column) > 1:
                 values[name] = Repeated(column, times)

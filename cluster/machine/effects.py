@@ -99,16 +99,17 @@ class EndedTogether(Struct, frozen=True, gc=False):
     state: int = COMPLETED
     error_type: str = ""
     error_message: str = ""
+    spent: Spent | None = None  # by each
 
     def first(self) -> Finished:
         """Without its output."""
-        job = self.some.row(self.ids[0], self.state)
-        return Finished(job, self.finished_ms, None, self.error_type, self.error_message)
+        job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
+        return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
 
     def each(self) -> list[Finished]:
         jobs, outputs = self.some.rows(self.ids, self.state), self.outputs or repeat(None)
-        errors = repeat(self.error_type), repeat(self.error_message)
-        return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *errors)]
+        rest: tuple[Any, ...] = (self.error_type, self.error_message, "", None, b"", self.spent)
+        return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *map(repeat, rest))]
 
 
 class Effects(Struct, gc=False):

@@ -18,7 +18,7 @@ async def test_others_are_served_between_its_parts(
 ) -> None:
     rests: list[int] = []
 
-    async def rest(_: object, seconds: float) -> None:
+    async def rest(_: object, seconds: float, began_ms: int) -> None:
         rests.append(round(seconds * submission.IN_BLOCKS_PER_S))
         await api.submit()
 
@@ -39,7 +39,7 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
 ) -> None:
     begun: list[str] = []
 
-    async def rest(_: object, seconds: float) -> None:
+    async def rest(_: object, seconds: float, began_ms: int) -> None:
         if not begun:
             worker = await api.worker(slots=3)
             begun.extend(str(each.job_id) for each in await worker.take())
@@ -60,11 +60,11 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
 async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
     proposer = api.node.services.proposer
     never: Any = None  # such a rest would raise
-    await submission.make_way(api.node.services, never)
+    await submission.make_way(api.node.services, never, 0)
     waiting = asyncio.ensure_future(proposer.propose(SubmitJobs([])))
     await asyncio.sleep(0)
     with pytest.raises(TypeError):
-        await submission.make_way(api.node.services, never)
+        await submission.make_way(api.node.services, never, 0)
     await waiting
 
 
@@ -74,7 +74,7 @@ async def test_it_rests_for_longer_after_jobs_that_cost_more(
 ) -> None:
     rests_s: list[float] = []
 
-    async def rest(_: object, seconds: float) -> None:
+    async def rest(_: object, seconds: float, began_ms: int) -> None:
         rests_s.append(seconds)
 
     monkeypatch.setattr(submission, "make_way", rest)
@@ -83,4 +83,4 @@ async def test_it_rests_for_longer_after_jobs_that_cost_more(
     await api("POST", "/v1/jobs/batch", {"jobs": [job] * 2_000})
     told = (await api("POST", "/v1/queues/default/purge", {})).json
     assert (await api("POST", f"/v1/undo/{told['undo']}")).json["undone"] == 2_000
-    assert sum(rests_s) == pytest.approx(2 * submission.rest_s(2_000, in_blocks=in_blocks))
+    assert sum(rests_s) == pytest.approx(2 * submission.turn_s(2_000, in_blocks=in_blocks))

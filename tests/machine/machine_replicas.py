@@ -8,10 +8,14 @@ from typing import Any
 from machine_moves import batch_of
 from machine_values import Move
 
+from cluster.history.chunks import chunk
+from cluster.history.chunks.chunk import Chunk
+from cluster.history.ended import Ended
+from cluster.history.record import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch, encode_batch
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects, Finished, ready_rows
 from cluster.machine.results import Result
 from cluster.machine.state import State
 
@@ -20,6 +24,15 @@ Script = Sequence[tuple[int, Sequence[Move]]]
 
 def dump(state: State) -> bytes:
     return b"".join(snapshot.dump(state))
+
+
+def written(finished: Sequence[Finished]) -> list[FinishedJob]:
+    """What the history makes of jobs that ended."""
+    ended = Ended.of([(1, finished)])
+    if not len(ended):
+        return []
+    rows = Chunk.decode(*chunk.compressed(chunk.encode(ended.values(0, len(ended)), len(ended))))
+    return [*map(rows.row, range(len(ended)))]
 
 
 def facts(effects: Effects) -> tuple[Any, ...]:

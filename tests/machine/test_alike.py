@@ -7,10 +7,9 @@ from random import Random
 from typing import Any
 
 import pytest
-from machine_replicas import dump
+from machine_replicas import dump, written
 from machine_undo import begun, opened, tell, undo_all
 
-from cluster.history.ended import record_of
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
@@ -87,7 +86,7 @@ class Story:
         results, effects = apply(state, c.Batch(1, state.now_ms + later_ms, [*commands]))
         for lot in (effects.jobs_finished, effects.jobs_undone):
             self.without_rows += len(getattr(lot, "unmade", ()))
-            self.seen.append(sorted((record_of(each, 1) for each in lot), key=lambda r: r.job_id))
+            self.seen.append(written(lot))
         invariants.check(state)
         jobs = [views.job(state, job_id) for job_id in sorted(state.tables.jobs)]
         ready = sorted(job.id for job in ready_rows(effects))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings
 from machine_moves import batch_of
-from machine_replicas import Script, book, dump, facts
+from machine_replicas import Script, book, dump, facts, written
 from test_properties import scripts
 
 from cluster.machine import commands as c
@@ -21,10 +21,12 @@ from cluster.machine.jobs import assignments, lifecycle
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.pages import PAGE_BITS
 from cluster.machine.jobs.storage.slices import PACK_FACTOR
+from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import NONE_REFUSED, Settled
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Slice
+from cluster.machine.workers.rates import PRICE
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
 NEVER = 1 << 40
@@ -131,8 +133,12 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
     chance, state, model = random.Random(seed), State(), State()
     began = ended = in_turn = 0  # without rows
     tell = _both(monkeypatch, 8, state, model)
-    workers = [c.RegisterWorker(WorkerSpec("host", 400, ("*",), ("mail",))) for _ in WORKERS]
-    tell(encode_batch(c.Batch(1, 1_000, workers)))
+    has_prices = seed % 4 == 3
+    prices = [{PRICE: f"{n}/h"} if has_prices and n > 1 else {} for n in WORKERS]
+    specs = [WorkerSpec("host", 400, ("*",), ("mail",), labels=price) for price in prices]
+    raised = [c.RaiseLevel(HIGHEST_LEVEL)] * has_prices
+    tell(encode_batch(c.Batch(1, 1_000, [*raised, *map(c.RegisterWorker, specs)])))
+    assert len(state.tables.workers.rates) == 2 * has_prices
     for step in range(300):
         now_ms = model.now_ms + chance.choice((0, 1, 1, 1, 1, 300))
         taken = _taken(state) if chance.random() < 0.5 else []
@@ -145,6 +151,7 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
         counted = [[(fact.kind.lane, n) for fact, n in each.jobs_assigned.alike()]
                    for each in (effects, expected)]  # fmt: skip
         assert counted[0] == counted[1]
+        assert written(effects.jobs_finished) == written(expected.jobs_finished)
         if chance.random() < 0.1:
             assert facts(effects) == facts(expected)
         if step % 50 == 0:

@@ -47,16 +47,15 @@ def waiting(ready: ReadyQueues, state: State) -> Steps[list[Lot]]:
         if isinstance(lane, Line):
             found.append(Lot(Kind.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
-            found += _by_keys(lane, jobs, tables.job_keys.jobs)
-            yield  # it has looked at up to SAMPLE jobs of each of SAMPLE entries
+            found += yield from _by_keys(lane, jobs, tables.job_keys.jobs)
         else:
             found.append(Lot(Kind(*lane.key), jobs))
     return found
 
 
-def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> list[Lot]:
+def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[Lot]]:
     seen, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
-    for entry in islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE):
+    for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE)]:
         if isinstance(entry, Job):
             row = keyed.get(entry.id)
             seen[row] += 1
@@ -67,11 +66,15 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> list[Lot]:
             row = keyed.get(job_id)
             seen[row] += 1
             weights[row] += entry.left / len(ids)  # type: ignore[assignment]
-    scale = jobs / (sum(weights.values()) or 1)
-    return [
-        Lot(Kind.of(lane.key, row), much * scale, 0, much * scale if seen[row] == 1 else 1.0)
-        for row, much in weights.items()
-    ]
+        yield
+    lots, scale = list[Lot](), jobs / (sum(weights.values()) or 1)
+    for row, much in weights.items():
+        share = much * scale
+        lots.append(Lot(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0))
+        if not len(lots) % PORTION:
+            yield
+    yield
+    return lots
 
 
 class Limits:

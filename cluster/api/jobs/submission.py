@@ -158,6 +158,7 @@ async def propose_in_parts(
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
             in_blocks = type(part) is CancelJobs and runs_of(services.raft.state, part.job_ids)
+            began_ms = services.clock.monotonic_ms()
             try:
                 result = await propose(services, part)
             except (NotLeader, Overloaded, ProblemError):
@@ -167,19 +168,20 @@ async def propose_in_parts(
             tell(result.codes)
             codes += result.codes
             if asked:
-                await make_way(services, rest_s(len(result.codes), in_blocks=bool(in_blocks)))
+                seconds = turn_s(len(result.codes), in_blocks=bool(in_blocks))
+                await make_way(services, seconds, began_ms)
     return codes
 
 
-def rest_s(jobs: int, *, in_blocks: bool) -> float:
-    """What is due to others after so many jobs of thousands."""
+def turn_s(jobs: int, *, in_blocks: bool) -> float:
+    """How long so many jobs of thousands take at least, while others are at work."""
     return jobs / (IN_BLOCKS_PER_S if in_blocks else ROWS_PER_S)
 
 
-async def make_way(services: Services, seconds: float) -> None:
-    """What others want done meanwhile keeps its pace."""
+async def make_way(services: Services, seconds: float, began_ms: int) -> None:
+    """For the rest of a turn: what others want done meanwhile keeps its pace."""
     if services.proposer.is_busy:
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(seconds - (services.clock.monotonic_ms() - began_ms) / 1000)
 
 
 async def submit(

@@ -16,7 +16,7 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import find_job
-from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose, rest_s
+from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose, turn_s
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.opening import NEEDS, is_own
@@ -96,10 +96,11 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
         return TakeBackAnswer(count, entry.lost)
     with one_entry(entry.jobs, services.raft.feature_level) as tell:
         for some in _together(pages):
-            rests_s = await asyncio.gather(*(_take_back(call, page) for page in some))
+            began_ms = services.clock.monotonic_ms()
+            turns_s = await asyncio.gather(*(_take_back(call, page) for page in some))
             tell((0,))
             if entry.jobs > PART_JOBS:
-                await make_way(services, sum(rests_s))
+                await make_way(services, sum(turns_s), began_ms)
     undone = log.entries[entry.id].undone if entry.id in log.entries else 0
     pages = log.open_pages(entry.id)
     if any(page.tried < undone for page in pages):  # some wait for others that came back
@@ -149,7 +150,7 @@ def _answer(
 
 
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
-    """Returns how long others should have the cluster for it."""
+    """Returns its `turn_s`."""
     services, is_cancelled = call.services, page.kind == "cancelled"
     if _log(services).pages.get(page.undo_id, {}).get(page.number) is not page:
         return 0.0  # another request was faster
@@ -162,7 +163,7 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
         except ProblemError as problem:
             if problem.code != "unknown_undo":  # another request was faster
                 raise
-    return rest_s(page.jobs, in_blocks=in_blocks)
+    return turn_s(page.jobs, in_blocks=in_blocks)
 
 
 async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list[int]:

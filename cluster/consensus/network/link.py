@@ -39,6 +39,7 @@ logger = logging.getLogger("quorate.consensus.link")
 
 WRITE_HIGH_BYTES = 4 << 20
 WRITE_DROP_BYTES = 96 << 20  # a peer that lets so much pile up is cut off
+FULL_READ_BYTES = 256_000  # uvloop takes no more from a socket at a time
 UNACKNOWLEDGED_MAX_MS = 2000
 JOIN_BYTES = 16 << 10  # small frames are joined into one write
 
@@ -154,8 +155,12 @@ class Link(asyncio.Protocol):
             else:
                 mesh.counters.frames_in += 1
                 mesh.receive(self, message, blob)
-        if mesh.inbox:
+        if not mesh.inbox:
+            return
+        if len(data) < FULL_READ_BYTES:
             mesh.arrived()
+        else:  # the loop reads on at once, dozens of times: nobody else would run between them
+            mesh.wake()
 
     def _introduce(self, message: Message) -> None:
         if isinstance(message, Refusal):

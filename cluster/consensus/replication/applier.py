@@ -22,7 +22,7 @@ from .proposals import Proposals
 logger = logging.getLogger("quorate.consensus.core")
 
 COMMAND = b"\x00"  # the library's command type 0
-SLICE_S = 0.02  # longer work is continued in the next run
+SLICE_S = 0.01  # longer work is continued in the next run
 
 Steps = Generator[None, None, object]
 

@@ -23,8 +23,9 @@ from mesh_helpers import (
 )
 
 from cluster.consensus.network.handshake import GREETING_BYTES, MAGIC
+from cluster.consensus.network.link import FULL_READ_BYTES
 from cluster.consensus.network.mesh import Mesh, Refused
-from cluster.consensus.network.wire import PROTOCOL, encode_frame
+from cluster.consensus.network.wire import PROTOCOL, VoteReply, encode_frame
 
 
 async def claim(mesh: Mesh, node_id: str, boot_id: bytes) -> Stream:
@@ -153,3 +154,20 @@ async def test_a_relayed_handshake_gives_the_relay_no_proof_for_a_second_one() -
         assert await read_until_closed(reader) == b""
         assert one.counters.dropped["bad_proof"] == 1
         far_writer.close()
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_others_run_before_what_came_with_a_full_read_is_applied(is_full: bool) -> None:
+    """The loop reads a socket up to 32 times in one turn while each read is full."""
+    a, b = free_addresses(2)
+    mesh = make_mesh(a, b)
+    mesh._dial = dials_nobody  # type: ignore[method-assign]
+    async with started(mesh):
+        _, writer = await claim(mesh, b, b"1st boot")
+        await until(lambda: mesh.epoch(b))
+        told: list[str] = []
+        mesh.arrived, mesh.wake = lambda: told.append("at once"), lambda: told.append("soon")
+        frame = encode_frame(VoteReply(1))
+        mesh._links[b].data_received(frame * (FULL_READ_BYTES // len(frame) + 1 if is_full else 1))
+        assert told == ["soon" if is_full else "at once"]
+        writer.close()

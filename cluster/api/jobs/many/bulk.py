@@ -29,7 +29,7 @@ from cluster.api.jobs.many.selection import (
     seen_by_ids,
 )
 from cluster.api.jobs.single import retry_command
-from cluster.api.jobs.submission import MANY_PATIENCE_S, propose_in_parts
+from cluster.api.jobs.submission import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.opening import open_undo
 from cluster.machine import views
@@ -64,9 +64,13 @@ async def items_of(
     services: Services, chosen: Selection, codes: list[int], status: str
 ) -> list[ItemResult]:
     """One item per job; `codes` are of those that had a valid id, in order."""
-    if len(codes) == len(chosen.ids) and not any(codes):  # as mostly
-        return [*map(ItemResult, chosen.shown, repeat(True), repeat(status))]
     answers, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
+    if len(codes) == len(chosen.ids) and not any(codes):  # as mostly
+        for start in range(0, len(codes), PART_JOBS):
+            shown = chosen.shown[start : start + PART_JOBS]
+            items += map(ItemResult, shown, repeat(True), repeat(status))
+            await asyncio.sleep(0)
+        return items
     for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
         await slices.step()
         code = Rejected.UNKNOWN_JOB if job_id is None else next(answers)

@@ -62,7 +62,7 @@ def cancel_alike(
 
 def may_stay_together(tables: Tables, job_ids: Collection[int]) -> bool:
     """Whether nothing looks at each of these jobs when they complete."""
-    return not (tables.workers.rates or len(tables.breakers) or have_more(tables, job_ids))
+    return not (len(tables.breakers) or have_more(tables, job_ids))
 
 
 def complete_slices(
@@ -92,8 +92,9 @@ def complete_slices(
         holder = tables.workers.get(some.like.worker_id)
         if holder is not None:
             holder.end(some, part, is_closed=some.like.id in apart.closed)
-        ended = EndedTogether(some.ended(), part, state.now_ms, outputs[start:at])
-        first = Finished(some.row(part[0], lifecycle.COMPLETED), state.now_ms)
-        effects.jobs_finished.add_unmade(first, count, ended)
+        rate = tables.workers.rates.get(some.like.worker_id)
+        spent = None if rate is None else rate.spent(state.now_ms - some.like.started_ms)
+        ended = EndedTogether(some.ended(), part, state.now_ms, outputs[start:at], spent=spent)
+        effects.jobs_finished.add_unmade(ended.first(), count, ended)
     apart.drop_slices(ids, found)
     return [(some.like.kind, some.like.timer, count) for some, count in found]
