@@ -51,7 +51,7 @@ NOTES = [
     )
 ] + [Notes("may", {"a": "", "order": "4"}).text]
 
-times = st.sampled_from((0, 5, 1_700_000_000_000, 1_700_000_000_007, (1 << 63) - 1))
+times = st.sampled_from((0, 5, 1_700_000_000_000, 1_700_000_000_007, (1 << 53) - 1))  # as commands
 attempts = st.builds(PastAttempt, st.integers(1, 9), st.integers(0, 3), times, times, st.text())
 common = {
     "status": st.sampled_from(STATUSES),
