@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tarfile
 from pathlib import Path
 
@@ -38,8 +39,10 @@ def exported(folder: Path, until: str, *more: str) -> Path:
 
 
 def content(file: Path) -> bytes:
+    """Without checksums, in which any number may stand by chance."""
     with tarfile.open(file) as tar:
-        return b"".join(part.read() for one in tar if (part := tar.extractfile(one)) is not None)
+        whole = b"".join(part.read() for one in tar if (part := tar.extractfile(one)) is not None)
+    return re.sub(rb"[0-9a-f]{64}", b"", whole)
 
 
 def test_it_shows_the_trouble_without_what_is_secret(
