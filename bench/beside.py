@@ -3,6 +3,11 @@
 `python -m bench.beside`: three nodes, a million jobs of several kinds that wait, and a worker that
 runs others as fast as they come (row P2). Each command has its turns, between some without one. A
 loop is held for as long as the CPU time of its thread says, so that a busy machine accuses nobody.
+
+On a shared host the speed of the cores changes by a third from minute to minute, and jobs per
+second with it. But the worker does the same for each job whatever the command, so its part of the
+CPU time of nodes, worker and submitter falls as P2 would on cores of a steady speed: that is what
+is judged. It leaves out the command's own process and the children that write snapshots.
 Ends with 1 if an answer was wrong or a limit was passed.
 """
 
@@ -25,10 +30,10 @@ from typing import NamedTuple
 import aiohttp
 
 from bench import machine
-from bench.beside_commands import Command, Commands, children_cpu_s, waiting
+from bench.beside_commands import MASS, Command, Commands, children_cpu_s, waiting
 from bench.flow import SLOTS, Load, Posting
 from bench.harness import QUIET, post_batch, replicas_equal
-from bench.usage import NOTHING, usage_of
+from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster
 
 PROGRAM = ROOT / "bench" / "watched_node.py"
@@ -36,6 +41,7 @@ PRICE = ("--price", "0.12/h")
 STEADY = ("--election-min-ms", "5000", "--election-max-ms", "8000")  # on a busy machine, too
 WATCH_S = 0.05
 ENDLESS = 1 << 60
+SETTLE_S = 20.0  # until the history is summed up and snapshots come as they will later
 ALIKE_S = 30.0  # as long as a command took, but no longer, is what follows it
 HELD_MS_MAX = 50.0
 LEAST_SHARE = 0.97  # of the jobs per CPU second that there are without the command
@@ -51,14 +57,14 @@ class Held(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """`cpu_s`: of nodes, worker and who submits; `nodes_s`: of the nodes alone; `asker_s`: of the
+    """`cpu_s`: of nodes, worker and who submits; `worker_s`: of the worker alone; `asker_s`: of the
     command's own processes. `took_s`: until its answer."""
 
     seconds: float
     took_s: float
     jobs: int
     cpu_s: float
-    nodes_s: float
+    worker_s: float
     asker_s: float
     held: Held
 
@@ -67,12 +73,9 @@ class Turn(NamedTuple):
         return self.jobs / self.seconds
 
     @property
-    def per_cpu_s(self) -> float:
-        return self.jobs / self.cpu_s
-
-    @property
-    def nodes_us(self) -> float:
-        return self.nodes_s / self.jobs * 1e6
+    def steady(self) -> float:
+        """Grows as jobs per CPU second do where the speed of the cores stays."""
+        return self.worker_s / self.cpu_s
 
 
 class Row:
@@ -88,20 +91,19 @@ class Row:
         self.turns.append(turn)
         self.around.append((before, after))
 
-    def share(self, rate: Callable[[Turn], float]) -> float:
-        """Of what there is without the command."""
+    def shares(self, rate: Callable[[Turn], float]) -> list[float]:
+        """Of what there is without the command, in each round."""
         pairs = zip(self.turns, self.around, strict=True)
-        return statistics.median(
-            rate(turn) / statistics.mean(map(rate, around)) for turn, around in pairs
-        )
+        return [rate(turn) / statistics.mean(map(rate, around)) for turn, around in pairs]
 
-    def nodes_s(self) -> float:
-        """What the command took of the nodes' CPU time, beside that for the jobs."""
-        pairs = zip(self.turns, self.around, strict=True)
-        return statistics.median(
-            turn.nodes_s - turn.jobs * statistics.mean(each.nodes_us for each in around) / 1e6
-            for turn, around in pairs
-        )
+    def share(self, rate: Callable[[Turn], float]) -> float:
+        return statistics.mean(self.shares(rate))
+
+    def _told(self, rate: Callable[[Turn], float]) -> str:
+        """With the standard error, where there are rounds to tell it from."""
+        shares = self.shares(rate)
+        error = f" ± {statistics.stdev(shares) / len(shares) ** 0.5:.1%}" if shares[1:] else ""
+        return f"{self.share(rate):.1%}{error}"
 
     @property
     def held(self) -> Held:
@@ -111,7 +113,7 @@ class Row:
     def holds(self) -> bool:
         if not self.turns:
             return False
-        is_cheap = self.share(lambda turn: turn.per_cpu_s) >= LEAST_SHARE
+        is_cheap = self.share(lambda turn: turn.steady) >= LEAST_SHARE
         return self.is_right and is_cheap and self.held.ms <= HELD_MS_MAX
 
     def line(self) -> str:
@@ -124,15 +126,14 @@ class Row:
         return (
             f"| {self.name} | {'yes' if self.is_right else 'NO'} | {took_s:.1f} s "
             f"| {held.ms:.0f} ms{where} | {held.late_ms:.0f} ms "
-            f"| {self.nodes_s():.1f} s | {asker_s:.1f} s "
-            f"| {self.share(lambda turn: turn.per_cpu_s):.1%} "
-            f"| {self.share(lambda turn: turn.per_s):.1%} |"
+            f"| {asker_s:.1f} s | {self._told(lambda turn: turn.steady)} "
+            f"| {self._told(lambda turn: turn.per_s)} |"
         )
 
 
 HEAD = """
-| command | right | took | loop held | late | CPU: nodes | client | P2 per CPU second | per second |
-|---|---|---|---|---|---|---|---|---|"""
+| command | right | took | loop held | late | its own CPU | P2 on steady cores | jobs per second |
+|---|---|---|---|---|---|---|---|"""
 
 
 class Meter:
@@ -147,7 +148,7 @@ class Meter:
         self, work: Callable[[], Awaitable[None]] | None = None, least_s: float = 0.0
     ) -> Turn:
         """`work`, if any, and the load alone for the rest of the time."""
-        done, (nodes_s, others_s), asker_s = self._posting.done, self._used_s(), children_cpu_s()
+        done, (all_s, worker_s), asker_s = self._posting.done, self._used_s(), children_cpu_s()
         began_s = time.monotonic()
         if work is not None:
             await work()
@@ -156,17 +157,16 @@ class Meter:
         ended_s, jobs, after = time.monotonic(), self._posting.done - done, self._used_s()
         if not jobs:
             raise RuntimeError(f"no job was completed in {ended_s - began_s:.1f} s")
-        nodes_s, others_s = after[0] - nodes_s, after[1] - others_s
         return Turn(
-            ended_s - began_s, took_s, jobs, nodes_s + others_s, nodes_s,
+            ended_s - began_s, took_s, jobs, after[0] - all_s, after[1] - worker_s,
             children_cpu_s() - asker_s, self._held(began_s, ended_s),
         )  # fmt: skip
 
     def _used_s(self) -> tuple[float, float]:
-        """Nodes with their children; worker and this process without, as commands are its own."""
-        nodes = sum((usage_of(node.pid) for node in self._cluster.nodes), NOTHING)
-        others = [usage_of(pid) for pid in (self._cluster.workers[0].pid, os.getpid())]
-        return nodes.cpu_s, sum(each.loop_cpu_s + each.threads_cpu_s for each in others)
+        """Of all, and of the worker; without children."""
+        pids = [self._cluster.workers[-1].pid, os.getpid(), *(n.pid for n in self._cluster.nodes)]
+        used_s = [each.loop_cpu_s + each.threads_cpu_s for each in map(usage_of, pids)]
+        return sum(used_s), used_s[0]
 
     def _held(self, since_s: float, until_s: float) -> Held:
         found = [Held()]
@@ -214,16 +214,11 @@ class Bench:
         self.rows = [Row(each.name) for each in commands]
 
     async def run(self, rounds: int) -> None:
-        """Fewer than that if there is no time for another whole one."""
-        round_s = 0.0
-        for _ in range(rounds):
-            began_s = time.monotonic()
-            if began_s + round_s > self._ends_s:
-                break
+        """As far as there is time."""
+        for number in range(rounds):
             for command, row in zip(self._commands, self.rows, strict=True):
-                if time.monotonic() < self._ends_s:
+                if time.monotonic() < self._ends_s and not (command.is_long and number):
                     await self._one(command, row)
-            round_s = time.monotonic() - began_s
 
     async def _one(self, command: Command, row: Row) -> None:
         before = self._before or await self._meter.turn()
@@ -237,8 +232,8 @@ class Bench:
         # What nodes do now and then, such as their own snapshots, belongs into what a long command
         # is compared with.
         after = self._before = await self._meter.turn(least_s=min(turn.took_s, ALIKE_S))
-        row.add(turn, after if turn.took_s > before.seconds else before, after)
-        self.alone.add(after, before, after)
+        row.add(turn, before, after)
+        self.alone.add(after, before, before)
         _tell(row.line())
 
     async def _is_right(self, name: str, run: Callable[[], Awaitable[bool | None]]) -> bool:
@@ -260,12 +255,12 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
     ):
         await cluster.worker("w1", "bench.tasks:app", slots=SLOTS, flags=PRICE)
         leader = await cluster.leader()
-        for body in waiting(options.jobs):
+        for body in waiting(options.jobs, options.mass):
             await post_batch(session, leader.url, body)
         _tell(f"{options.jobs:,} jobs wait")
         commands = [
             each
-            for each in Commands(cluster, options.jobs, folder).all()
+            for each in Commands(cluster, options.jobs, folder, options.mass).all()
             if not options.only or any(text in each.name for text in options.only)
         ]
         async with loaded(cluster, session) as posting:
@@ -275,6 +270,10 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
 
             await cluster.until(is_past, f"{options.finished:,} finished jobs")
             _tell(f"{posting.done:,} are finished")
+            if not options.price:  # they are in the report, and P2 is of a worker without one
+                await cluster.workers[0].stop()
+                await cluster.worker("w2", "bench.tasks:app", slots=SLOTS)
+            await asyncio.sleep(SETTLE_S)
             bench = Bench(Meter(cluster, posting, options.seconds), commands, ends_s)
             await bench.run(options.rounds)
         return [bench.alone, *bench.rows], await replicas_equal(cluster)
@@ -288,9 +287,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.beside", description=__doc__)
     parser.add_argument("--jobs", type=int, default=1_000_000, help="that wait")
     parser.add_argument("--finished", type=int, default=200_000, help="before it begins")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--minutes", type=float, default=9.0, help="for all of it, at most")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of a turn, at least")
+    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--mass", type=int, default=MASS, help="that are purged, or cancelled")
+    parser.add_argument("--price", action="store_true", help="the worker keeps its price")
+    parser.add_argument("--minutes", type=float, default=30.0, help="for all of it, at most")
+    parser.add_argument("--seconds", type=float, default=10.0, help="of a turn, at least")
     parser.add_argument("--only", nargs="+", default=[], help="commands with one of these texts")
     options = parser.parse_args()
     conditions, before = machine.description(), machine.weather()

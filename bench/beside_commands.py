@@ -21,10 +21,17 @@ BATCH = 10_000
 SPARE, LEAVING = 20, 5
 POLLS = 5
 OK = 200
-PARTS = {"mail": 4, "bulk": 2, "night": 2, "calls": 2}  # tenths of all that waits
+MASS = 20_000  # jobs that are purged or cancelled
+KEYED = 5_000  # the same with keys, which take longer
 
 
-def waiting(jobs: int) -> Iterator[bytes]:
+def parts_of(jobs: int, mass: int) -> dict[str, int]:
+    """How many wait of each kind, beside those with keys that are purged."""
+    calls = jobs // 5 // BATCH * BATCH
+    return {"mail": jobs - calls - 2 * mass, "bulk": mass, "night": mass, "calls": calls}
+
+
+def waiting(jobs: int, mass: int = MASS) -> Iterator[bytes]:
     """Batches of jobs that nobody takes: many alike that are ready, some with priority and tag,
     some for tonight, and some that each have a customer."""
     callers = Load(jobs, BATCH, customers=jobs // 20 + 1, name="call").bodies()
@@ -33,28 +40,31 @@ def waiting(jobs: int) -> Iterator[bytes]:
         "bulk": ',"queue":"bulk","priority":3,"tags":["gold"]',
         "night": ',"queue":"night","delay_seconds":36000',
     }
-    for kind, tenths in PARTS.items():
+    for kind, count in parts_of(jobs, mass).items():
         body = batch_body(BATCH, kind, extra=extras[kind]) if kind in extras else b""
-        for _ in range(jobs * tenths // 10 // BATCH):
+        for _ in range(count // BATCH):
             yield body or next(callers)
+    yield batch_body(KEYED, "bill", extra=',"queue":"bills","keys":{"customer":"c1"}')
 
 
 @dataclass
 class Command:
-    """`run` does it, and tells whether the answer was right; `before` is not measured."""
+    """`run` does it, and tells whether the answer was right; `before` is not measured. One that
+    `is_long` takes minutes, and has a single turn."""
 
     name: str
     run: Callable[[], Awaitable[bool]]
     before: Callable[[], Awaitable[Any]] | None = None
+    is_long: bool = False
 
 
 class Commands:
     """In an order in which each finds what it needs, and leaves the jobs as they were."""
 
-    def __init__(self, cluster: LocalCluster, jobs: int, folder: Path) -> None:
+    def __init__(self, cluster: LocalCluster, jobs: int, folder: Path, mass: int = MASS) -> None:
         self._cluster = cluster
         self._folder = folder
-        self._jobs = {kind: jobs * tenths // 10 // BATCH * BATCH for kind, tenths in PARTS.items()}
+        self._jobs = parts_of(jobs, mass) | {"bills": KEYED}
         self._undo = ""
         self._since = datetime.now(UTC)
         self._round = 0
@@ -65,13 +75,15 @@ class Commands:
             Command("workers release", self._release, self._hire),
             Command("report --cost", self._report),
             Command("forecast", self._forecast),
-            Command("queues purge", self._purge),
+            Command("queues purge", lambda: self._purge("bulk")),
             Command("undo of the purge", lambda: self._take_back("bulk")),
             Command("jobs cancel", self._cancel),
             Command("undo of the cancellation", lambda: self._take_back("night")),
-            Command("bisect", self._bisect, self._pause),
-            Command("incident export", self._export, self._pause),
-            Command("rehearse", self._rehearse),
+            Command("purge of jobs with keys", lambda: self._purge("bills")),
+            Command("undo of that", lambda: self._take_back("bills")),
+            Command("bisect", self._bisect, self._pause, is_long=True),
+            Command("incident export", self._export, self._pause, is_long=True),
+            Command("rehearse", self._rehearse, is_long=True),
         ]
 
     async def quorate(self, *words: str) -> Any:
@@ -135,10 +147,10 @@ class Commands:
         told = await self.quorate("forecast")
         return self._are_there({each["queue"]: each["waiting_jobs"] for each in told["queues"]})
 
-    async def _purge(self) -> bool:
-        told = await self.quorate("queues", "purge", "bulk")
+    async def _purge(self, queue: str) -> bool:
+        told = await self.quorate("queues", "purge", queue)
         self._undo = told["undo"]
-        return bool(told["cancelled"] == self._jobs["bulk"])
+        return bool(told["cancelled"] == self._jobs[queue])
 
     async def _cancel(self) -> bool:
         told = await self.quorate("jobs", "cancel", "--queue", "night")

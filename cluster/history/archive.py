@@ -17,6 +17,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Self
 
@@ -37,6 +38,7 @@ from cluster.history.upkeep import Upkeep
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.notes import Search
 from cluster.machine.queues import SomeQueues
+from cluster.vitals.pace import Pace
 
 GATHER_SECONDS = 0.2  # how long the writer waits for company of a first row
 BATCH_ROWS = 8192  # unless so many have gathered before
@@ -253,13 +255,14 @@ class History:
         return [found[seq] for seq in sorted(found, reverse=True)[:limit]]
 
     async def totals(
-        self, span_ms: int, since_ms: int, kind: str
+        self, span_ms: int, since_ms: int, kind: str, pace: Pace
     ) -> dict[totals.Key, totals.Total]:
         """Sums of what ended since then, by hours or days, about half a minute old. Raises
         HistoryError when the file cannot be read."""
-        return await self._readers.search(
-            lambda store: totals.read(store.db, span_ms, since_ms, kind)
+        steps = await self._readers.search(
+            lambda store: [s.sums() for s in totals.stored(store.db, span_ms, since_ms, kind)]
         )
+        return await asyncio.to_thread(totals.summed, pace.of(chain.from_iterable(steps)), kind)
 
     async def flushed(self, index: int) -> None:
         """Returns when all rows of log entries up to `index` are safely on disk.

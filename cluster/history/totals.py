@@ -11,7 +11,7 @@ import math
 import sqlite3
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate, chain, groupby, repeat
 from operator import mul, sub
@@ -376,10 +376,14 @@ def stored(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> li
 
 def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict[Key, Total]:
     """The same, of all steps together."""
+    return summed(chain.from_iterable(s.sums() for s in stored(db, span_ms, since_ms, kind)), kind)
+
+
+def summed(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
+    """Of what `Stored.sums` gives."""
     sums: dict[tuple[str, str, str], list[int]] = {}
     spent: dict[tuple[str, str, str], list[int]] = {}
-    steps = stored(db, span_ms, since_ms, kind)
-    for (queue, name, status), each in chain.from_iterable(step.sums() for step in steps):
+    for (queue, name, status), each in parts:
         if each.spent is not None or each.cpu_us or each.memory_bytes:
             used = spent.get((queue, name, status))
             if used is None:

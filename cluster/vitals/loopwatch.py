@@ -20,6 +20,8 @@ log = logging.getLogger("quorate.vitals")
 
 CHORES_S = 1.0
 FRESH_S = 1.0  # for so long a lateness explains what happens after it
+BUSY_S = 0.5  # the load is that of about so long
+FULL_SHARE = 0.3  # of a core: a loop gets no more where nodes and workers share theirs
 OVERSLEPT_SHARE = 0.5  # of `warn_ms`: by then the thread itself was kept from running
 
 
@@ -60,6 +62,7 @@ class LoopWatch:
         # The loop's own.
         self._late_s = 0.0  # the worst lateness that is still fresh
         self._late_at_s = 0.0
+        self._busy = 0.0  # the share of its time on the CPU
         # The thread's own.
         self._excused_s = 0.0  # before this the silence is not the loop's fault
         self._wakes_s = 0.0
@@ -67,6 +70,10 @@ class LoopWatch:
     @property
     def is_watching(self) -> bool:
         return self._thread is not None
+
+    def load(self) -> float:
+        """From 0 to 1: how near the loop has lately been to all that it can do."""
+        return min(self._busy / FULL_SHARE, 1.0)
 
     # -- life ------------------------------------------------------------------------------------
 
@@ -97,6 +104,8 @@ class LoopWatch:
         late_s = max(now_s - max(due_s, self._started_s), 0.0)
         before_s, before_cpu_s = self._beat_s, self._beat_cpu_s
         self._beat_s, self._beat_cpu_s = now_s, time.thread_time()
+        took_s, worked_s = now_s - before_s, self._beat_cpu_s - before_cpu_s
+        self._busy = (self._busy * BUSY_S + worked_s) / (BUSY_S + took_s)
         self._observe_ms(int(late_s * 1000))
         self.longest_s = max(self.longest_s, late_s)
         if late_s > self._late_s or now_s - self._late_at_s > FRESH_S:
@@ -107,7 +116,7 @@ class LoopWatch:
                 "the event loop stood still for %.2f s (%.2f s of it on the CPU) and nobody saw "
                 "where: one long call outside of Python, or the whole process was held up",
                 late_s,
-                self._beat_cpu_s - before_cpu_s,
+                worked_s,
             )
 
     def stood_s(self) -> float:

@@ -70,4 +70,4 @@ def test_all_sums_agree(tmp_path: Path) -> None:
     red = [row for row in rows if row.queue.startswith("red.")]
     seen = _seen(tagged, ANYBODY._replace(**own))
     assert asked("tag", seen)[0] == sum(len(row.tags) for row in red if row.paid >= 0)
-    assert [len(_notes(by, [*found.values()])) for by in ("task", "tag")] == [1, 2]
+    assert [len(_notes(by, [*found.values()])) for by in ("task", "tag")] == [2, 3]

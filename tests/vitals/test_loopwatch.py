@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
+from cluster.vitals import loopwatch, pace
 from cluster.vitals.loopwatch import CHORES_S, LoopWatch
 
 WARN_MS = 500
@@ -195,3 +198,28 @@ def test_a_stall_explains_what_happens_right_after_it() -> None:
         watched.now_s += 0.05
         watched.turn(late_s=0.001)
     assert watched.watch.stood_s() == pytest.approx(0.001)
+
+
+@pytest.mark.parametrize(("share", "load"), [(0.0, 0.0), (0.03, 0.1), (0.3, 1.0), (1.0, 1.0)])
+def test_the_load_follows_the_time_on_the_cpu(
+    monkeypatch: pytest.MonkeyPatch, share: float, load: float
+) -> None:
+    cpu_s = [0.0]
+    monkeypatch.setattr(loopwatch, "time", SimpleNamespace(thread_time=lambda: cpu_s[0]))
+    watched = Watched()
+    for each in [1.0] * 100 + [share] * 100:
+        watched.now_s += 0.05
+        cpu_s[0] += 0.05 * each
+        watched.turn()
+    assert watched.watch.load() == pytest.approx(load, abs=0.01)
+
+
+@pytest.mark.parametrize("load", [0.0, 0.5])
+def test_a_thread_rests_as_the_loop_is_busy_and_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch, load: float
+) -> None:
+    rests_s: list[float] = []
+    clock = SimpleNamespace(monotonic=count().__next__, sleep=rests_s.append)
+    monkeypatch.setattr(pace, "time", clock)
+    assert [*pace.Pace(lambda: load).of(range(1_000))] == [*range(1_000)]
+    assert rests_s == ([pace.REST_S * load] * pace.RESTS_MAX if load else [])

@@ -86,8 +86,8 @@ class WholeKey(RequestKey):
 NO_KEY = RequestKey()
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
-# Jobs of a request about thousands, while others are at work: 2 % of what two slow cores do.
-ROWS_PER_S, IN_BLOCKS_PER_S = 1_000, 5_000
+# Jobs of a request about thousands, under full load: 2 % of what two slow cores do.
+ROWS_PER_S, IN_BLOCKS_PER_S = 500, 2_000
 MANY_PATIENCE_S = 60.0  # of clients that send such a request, also to a node that forwards it
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
@@ -174,14 +174,15 @@ async def propose_in_parts(
 
 
 def turn_s(jobs: int, *, in_blocks: bool) -> float:
-    """How long so many jobs of thousands take at least, while others are at work."""
+    """How long so many jobs of thousands take at least, under full load."""
     return jobs / (IN_BLOCKS_PER_S if in_blocks else ROWS_PER_S)
 
 
 async def make_way(services: Services, seconds: float, began_ms: int) -> None:
-    """For the rest of a turn: what others want done meanwhile keeps its pace."""
+    """For the rest of a turn, which is shorter with less load: others keep their pace."""
     if services.proposer.is_busy:
-        await asyncio.sleep(seconds - (services.clock.monotonic_ms() - began_ms) / 1000)
+        past_s = (services.clock.monotonic_ms() - began_ms) / 1000
+        await asyncio.sleep(seconds * services.vitals.loop.load() - past_s)
 
 
 async def submit(

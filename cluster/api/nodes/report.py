@@ -10,8 +10,8 @@ import asyncio
 import csv
 import io
 from collections import Counter
-from collections.abc import Callable
-from typing import Annotated, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, NamedTuple
 
 from aiohttp import web
 from msgspec import Meta
@@ -28,6 +28,7 @@ from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
 from cluster.machine.access import views
 from cluster.machine.jobs.makers import MARK_START
 from cluster.machine.workers.rates import PER_MICRO, Spent, micros
+from cluster.vitals.pace import Pace
 from quorate.wire.report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")
@@ -119,10 +120,11 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     now_ms = services.clock.now_ms()
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
     kind = "tag" if asked.by == "tag" else "task"
-    found = _seen(await services.history.totals(span_ms, since_ms, kind), who)
+    pace = Pace(services.vitals.loop.load)
+    found = _seen(await services.history.totals(span_ms, since_ms, kind, pace), who)
     tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
     # A thousand tasks take longer than others should wait for the loop.
-    rows = await asyncio.to_thread(_rows, found, asked, tenants)
+    rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
     notes = _notes(asked.by, [*found.values()])
     if len(rows) > asked.limit:
         left = len(rows) - asked.limit
@@ -162,9 +164,14 @@ def _notes(by: str, totals: list[Total]) -> list[str]:
     return notes
 
 
-def _rows(found: dict[Key, Total], asked: ReportQuery, tenants: set[str]) -> list[ReportRow]:
+def _rows(
+    found: dict[Key, Total],
+    asked: ReportQuery,
+    tenants: set[str],
+    paced: Callable[[Iterable[Any]], Iterable[Any]] = iter,
+) -> list[ReportRow]:
     lots: dict[str, _Lot] = {}
-    for key, total in found.items():
+    for key, total in paced(found.items()):
         name = _name(asked.by, key, tenants)
         lot = lots.get(name)
         if lot is None:
@@ -174,7 +181,7 @@ def _rows(found: dict[Key, Total], asked: ReportQuery, tenants: set[str]) -> lis
         if total.spent is not None:  # rounded before it is summed up: all sums agree then
             for field in Spent.__struct_fields__:
                 lot.micros[field] += micros(getattr(total.spent, field))
-    rows = [_row(name, lot) for name, lot in lots.items()]
+    rows = [_row(name, lot) for name, lot in paced(lots.items())]
     rows.sort(key=lambda row: (-ORDERS[asked.order](row), row.name or ""))
     return rows
 
