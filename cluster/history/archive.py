@@ -38,7 +38,7 @@ from cluster.history.upkeep import Upkeep
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.notes import Search
 from cluster.machine.queues import SomeQueues
-from cluster.vitals.pace import Pace
+from cluster.vitals.pace import AT_ONCE, Pace
 
 GATHER_SECONDS = 0.2  # how long the writer waits for company of a first row
 BATCH_ROWS = 8192  # unless so many have gathered before
@@ -255,7 +255,7 @@ class History:
         return [found[seq] for seq in sorted(found, reverse=True)[:limit]]
 
     async def totals(
-        self, span_ms: int, since_ms: int, kind: str, pace: Pace
+        self, span_ms: int, since_ms: int, kind: str, pace: Pace = AT_ONCE
     ) -> dict[totals.Key, totals.Total]:
         """Sums of what ended since then, by hours or days, about half a minute old. Raises
         HistoryError when the file cannot be read."""

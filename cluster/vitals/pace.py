@@ -30,3 +30,6 @@ class Pace:
                     self._rests_left -= 1
                     time.sleep(REST_S * load)
                 until_s = time.monotonic() + WORK_S
+
+
+AT_ONCE = Pace(lambda: 0.0)
