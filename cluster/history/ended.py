@@ -153,7 +153,8 @@ class Part(msgspec.Struct, gc=False):
     def between(self, start: int, stop: int) -> Part:
         ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
         if together is not None:
-            together = replace(together, ids=ids, outputs=together.outputs[start:stop])
+            outputs, needs = together.outputs[start:stop], together.needs[start:stop]
+            together = replace(together, ids=ids, outputs=outputs, needs=needs)
         return Part(self.index, ids, rows, together)
 
     def some(self) -> tuple[Sequence[Finished], list[int]]:
@@ -172,6 +173,11 @@ class Part(msgspec.Struct, gc=False):
         if self.together is None:
             return [each.output for each in self.rows]
         return self.together.outputs or [None] * len(self.ids)
+
+    def needs(self) -> Sequence[Needs | KeyRow | None]:
+        if self.together is None:
+            return [each.needs for each in self.rows]
+        return self.together.needs or [None] * len(self.ids)
 
 
 class EndedInParts(Ended):
@@ -213,6 +219,8 @@ class EndedInParts(Ended):
         values["payload"] = Blobs(b"".join(blobs), [*chain.from_iterable(lengths)])
         if any(part.together and part.together.outputs for part in parts):
             values["output"] = [*chain.from_iterable(part.outputs() for part in parts)]
+        if any(part.together and part.together.needs for part in parts):
+            values["needs"] = [needs_bytes(each) for part in parts for each in part.needs()]
         return values | {"job_id": self.ids[start:stop]}
 
     def _between(self, start: int, stop: int) -> Iterator[Part]:

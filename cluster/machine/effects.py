@@ -90,7 +90,8 @@ class Ended(InRuns[Finished]):
 
 
 class EndedTogether(Struct, frozen=True, gc=False):
-    """Jobs of a slice that have ended in the same way. `outputs` is empty if none has one."""
+    """Jobs of a slice that have ended in the same way. `outputs` and `needs` are empty if none has
+    any."""
 
     some: Slice
     ids: Sequence[int]
@@ -100,16 +101,18 @@ class EndedTogether(Struct, frozen=True, gc=False):
     error_type: str = ""
     error_message: str = ""
     spent: Spent | None = None  # by each
+    needs: Sequence[KeyRow | None] = ()
 
     def first(self) -> Finished:
-        """Without its output."""
+        """Without its output and keys."""
         job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
         return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
 
     def each(self) -> list[Finished]:
         jobs, outputs = self.some.rows(self.ids, self.state), self.outputs or repeat(None)
-        rest: tuple[Any, ...] = (self.error_type, self.error_message, "", None, b"", self.spent)
-        return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *map(repeat, rest))]
+        texts = map(repeat, (self.error_type, self.error_message, ""))
+        rest: tuple[Any, ...] = (self.needs or repeat(None), repeat(b""), repeat(self.spent))
+        return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *texts, *rest)]
 
 
 class Effects(Struct, gc=False):

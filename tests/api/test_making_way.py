@@ -68,9 +68,16 @@ async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
     await waiting
 
 
-@pytest.mark.parametrize("in_blocks", [True, False])
+@pytest.mark.parametrize(
+    ("more", "per_s"),
+    [
+        ({}, submission.IN_BLOCKS_PER_S),
+        ({"keys": {"customer": "c"}}, submission.IN_BLOCKS_PER_S / 2),
+        ({"description": "by hand"}, submission.ROWS_PER_S),
+    ],
+)
 async def test_it_rests_for_longer_after_jobs_that_cost_more(
-    api: Api, monkeypatch: pytest.MonkeyPatch, in_blocks: bool
+    api: Api, monkeypatch: pytest.MonkeyPatch, more: dict[str, Any], per_s: float
 ) -> None:
     rests_s: list[float] = []
 
@@ -79,8 +86,8 @@ async def test_it_rests_for_longer_after_jobs_that_cost_more(
 
     monkeypatch.setattr(submission, "make_way", rest)
     monkeypatch.setattr(resource, "make_way", rest)
-    job = {"name": "t"} if in_blocks else {"name": "t", "keys": {"customer": "c"}}
+    job = {"name": "t"} | more
     await api("POST", "/v1/jobs/batch", {"jobs": [job] * 2_000})
     told = (await api("POST", "/v1/queues/default/purge", {})).json
     assert (await api("POST", f"/v1/undo/{told['undo']}")).json["undone"] == 2_000
-    assert sum(rests_s) == pytest.approx(2 * submission.turn_s(2_000, in_blocks=in_blocks))
+    assert sum(rests_s) == pytest.approx(2 * 2_000 / per_s)

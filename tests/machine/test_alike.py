@@ -15,6 +15,7 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.effects import ready_rows
 from cluster.machine.jobs import lifecycle, submission
+from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
 from cluster.machine.jobs.storage.groups import MixedGroup
 from cluster.machine.model import JobSpec
@@ -26,6 +27,11 @@ from cluster.machine.undo.log import BeginUndo, Undo
 BY_CUSTOMER = c.SubmitMixed([MixedGroup(JobSpec("call"), [b"c"] * 30, priorities=b"\1\2\3" * 10)])
 LATER_MS = 90_000
 SEEDS = 12
+KEY_SETS = [
+    KeySet((JobKey("customer", "a"),)),
+    KeySet((JobKey("customer", "a"), JobKey("region", "eu"))),
+    KeySet((JobKey("customer", "b", 3),)),
+]
 
 
 def _submitted() -> tuple[State, list[int]]:
@@ -92,6 +98,7 @@ class Story:
         ready = sorted(job.id for job in ready_rows(effects))
         self.seen += [results, state.digest, jobs, ready, len(effects.jobs_withdrawn)]
         self.seen += [[*state.tables.undo_log.records()], repr(state.totals)]
+        self.seen.append([*state.tables.job_keys.rows()])
         if self._random.random() < 0.2:
             self.state = snapshot.load([dump(state)])
         return results
@@ -104,7 +111,9 @@ class Story:
             spec = JobSpec(choice(("mail", "report")), priority=choice((5, 5, 3)))
             run_at_ms = choice((0, now_ms + LATER_MS))
             expires_ms = choice((*[0] * 9, now_ms + 3 * LATER_MS))
-            (told,) = self._tell(c.SubmitJobs([c.JobGroup(spec, payloads, run_at_ms, expires_ms)]))
+            keys = KeyJobs(KEY_SETS, self._random.choices(range(len(KEY_SETS) + 1), k=count))
+            submit = c.SubmitJobs([c.JobGroup(spec, payloads, run_at_ms, expires_ms)])
+            told, *_ = self._tell(submit, *choice(((), (keys,))))
             self._batches.append(range(told.first, told.first + count))
         if self._random.random() < 0.3:
             awaited = (Dependency(choice(sorted(self.state.tables.jobs))),)

@@ -166,6 +166,16 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
     assert in_turn
 
 
+def test_a_few_at_the_edge_of_a_block_make_no_rows_for_the_many() -> None:
+    """A worker that once was 3 jobs out of step with the blocks stays so."""
+    state, ids = State(), [*range(998, 2_003)]
+    submit = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"x"] * 3_000)])
+    worker = c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ("mail",)))
+    book(state, encode_batch(c.Batch(1, 1_000, [worker, submit, c.AssignJobs(1, ids)])))
+    _, effects = book(state, encode_batch(c.Batch(1, 1_001, [_complete(ids)])))
+    assert [len(each.ids) for each in effects.jobs_finished.unmade.values()] == [3, 1_000, 2]
+
+
 def test_jobs_that_end_in_their_turn_have_no_places_until_somebody_looks() -> None:
     state, first = State(), (1 << PAGE_BITS) - 300  # on two pages
     state.next_job_id = first

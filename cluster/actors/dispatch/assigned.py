@@ -118,7 +118,9 @@ class Together(Assigned):
         kinds: dict[int, list[Slice]] = {}
         for some in self._slices:
             kinds.setdefault(id(some.like.kind), []).append(some)
-        return [_together(alike) for alike in kinds.values()], []
+        many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= LIKE_MIN}
+        few = [some for some in self._slices if id(some.like.kind) not in many]
+        return [*map(_together, many.values())], Together(few).rows() if few else []
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 PAUSE_MS = 1_000
-IDLE_FACTOR = 20  # so at most a twentieth of the time goes into looking, for each target
+IDLE_FACTOR = 50  # so at most a fiftieth of the time goes into looking, for each target
 TARGETS_MAX = 5  # that are remembered
 POOLS_SHOWN_MAX = 100  # in metrics
 

@@ -87,6 +87,7 @@ NO_KEY = RequestKey()
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
 # Jobs of a request about thousands, under full load: 2 % of what two slow cores do.
+# In a block one with keys counts twice.
 ROWS_PER_S, IN_BLOCKS_PER_S = 500, 2_000
 MANY_PATIENCE_S = 60.0  # of clients that send such a request, also to a node that forwards it
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
@@ -157,8 +158,7 @@ async def propose_in_parts(
     with one_entry(asked, services.raft.feature_level) as tell:
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
-            in_blocks = type(part) is CancelJobs and runs_of(services.raft.state, part.job_ids)
-            began_ms = services.clock.monotonic_ms()
+            seconds, began_ms = _turn_s(services, part), services.clock.monotonic_ms()
             try:
                 result = await propose(services, part)
             except (NotLeader, Overloaded, ProblemError):
@@ -168,14 +168,17 @@ async def propose_in_parts(
             tell(result.codes)
             codes += result.codes
             if asked:
-                seconds = turn_s(len(result.codes), in_blocks=bool(in_blocks))
-                await make_way(services, seconds, began_ms)
+                await make_way(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
     return codes
 
 
-def turn_s(jobs: int, *, in_blocks: bool) -> float:
-    """How long so many jobs of thousands take at least, under full load."""
-    return jobs / (IN_BLOCKS_PER_S if in_blocks else ROWS_PER_S)
+def _turn_s(services: Services, part: Command) -> float:
+    """How long it takes at least under full load, if its jobs need no rows; else 0."""
+    state = services.raft.state
+    if type(part) is not CancelJobs or not runs_of(state, part.job_ids):
+        return 0.0
+    keyed = sum(map(state.tables.job_keys.jobs.__contains__, part.job_ids))
+    return (len(part.job_ids) + keyed) / IN_BLOCKS_PER_S
 
 
 async def make_way(services: Services, seconds: float, began_ms: int) -> None:

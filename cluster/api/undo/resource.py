@@ -16,7 +16,13 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import find_job
-from cluster.api.jobs.submission import MANY_PATIENCE_S, make_way, propose, turn_s
+from cluster.api.jobs.submission import (
+    IN_BLOCKS_PER_S,
+    MANY_PATIENCE_S,
+    ROWS_PER_S,
+    make_way,
+    propose,
+)
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.opening import NEEDS, is_own
@@ -150,20 +156,22 @@ def _answer(
 
 
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
-    """Returns its `turn_s`."""
+    """Returns how long that takes at least under full load."""
     services, is_cancelled = call.services, page.kind == "cancelled"
     if _log(services).pages.get(page.undo_id, {}).get(page.number) is not page:
         return 0.0  # another request was faster
     former = page.former() if is_cancelled else None
     completed = await _completed(call, former) if former else []
-    in_blocks = bool(former and runs_of(services.raft.state, former))
+    turn_s = page.jobs / ROWS_PER_S
+    if former and runs_of(services.raft.state, former):
+        turn_s = (page.jobs + len(former.needs)) / IN_BLOCKS_PER_S
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))
         except ProblemError as problem:
             if problem.code != "unknown_undo":  # another request was faster
                 raise
-    return turn_s(page.jobs, in_blocks=in_blocks)
+    return turn_s
 
 
 async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list[int]:

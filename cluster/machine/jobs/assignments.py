@@ -99,7 +99,7 @@ def _start_all(
             for some in consecutive(begin) if len(begin) < len(run) else (run,):
                 first = some[0] - run[0]
                 for share in _shares(some, by[first : first + len(some)]):
-                    _start_run(state, job, *share, watch, effects)
+                    _start_run(state, job, *share, watch, effects, of=ids)
             at += len(run)
             continue
         if (
@@ -178,14 +178,16 @@ def _start_run(
     holders: Sequence[int],
     watch: _Watch,
     effects: Effects,
+    *,
+    of: Sequence[int] = (),
 ) -> None:
-    """Begin the first attempt of jobs that follow each other in a block."""
+    """Begin the first attempt of jobs that follow each other in a block. `of`: all that do now."""
     count, queue, workers = len(ids), block.kind.queue, state.tables.workers
     timer = watch.timer(block.kind, range(ids[0], ids[0] + count))
     attempt = state.first_attempt(ids[0])
     some = None
     if (
-        count >= slices.SLICE_JOBS_MIN
+        (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
         and holders.count(holders[0]) == count
         and may_stay_together(state.tables, ids)
     ):

@@ -25,6 +25,7 @@ def live_again(state: State, former: Former, letters: Sequence[DeadJob], effects
     own = {*ids}
     if (
         former.has_more
+        or former.needs
         or any(
             job.extra is not None
             or job.state not in lifecycle.REASON

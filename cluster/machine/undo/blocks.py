@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Run(NamedTuple):
-    """Neighbours that differ in their payloads only."""
+    """Neighbours that differ in their payloads and keys only."""
 
     ids: range
     payloads: list[bytes]
@@ -74,6 +74,9 @@ def return_blocks(state: State, former: Former, effects: Effects) -> list[int]:
             block = _add(state, part, lengths[start:end], effects)
             _tell_undone(block, part, former.letters.finished_ms[0], effects)
     ids = sorted(former.letters.jobs.ids) if runs else []
+    for job_id in filter(former.needs.__contains__, ids):
+        if (keys := former.needs[job_id].keys) is not None:
+            state.tables.job_keys.put(job_id, keys)
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
     return ids

@@ -57,9 +57,9 @@ class Former(Struct, array_like=True, gc=False):
 
     @property
     def has_more(self) -> bool:
-        """Whether anything stood beside the rows of these jobs, which were live."""
-        return bool(
-            self.needs or self.waits or self.callbacks or self.steps
+        """Whether more than keys stood beside the rows of these jobs, which were live."""
+        return any(each.locks or each.notes for each in self.needs.values()) or bool(
+            self.waits or self.callbacks or self.steps
             or self.checkpoints or self.functions or self.callers
         )  # fmt: skip
 

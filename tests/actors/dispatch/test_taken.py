@@ -132,7 +132,7 @@ def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -
         told, count = play(seed)
         together += count
         with monkeypatch.context() as patch:
-            patch.setattr(lanes, "taken_of", lambda runs: [*Taken(runs)])
+            patch.setattr(lanes, "taken_of", lambda runs, _: [*Taken(runs)])
             assert play(seed)[0] == told, seed
     assert together > 60
 

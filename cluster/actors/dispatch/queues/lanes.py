@@ -13,12 +13,14 @@ from typing import Any, cast
 
 from cluster.actors.dispatch.queues.taken import Run, Taken, joined, taken_of
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.slices import EDGES_FACTOR, SLICE_JOBS_MIN
 from cluster.machine.tables import Block, Job
 
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
 HeadKey = tuple[float, int, int]  # priority, when it was due, id
+MANY = EDGES_FACTOR * SLICE_JOBS_MIN
 AHEAD = 0.5  # of its priority: whoever has begun goes before those that have not
 
 
@@ -39,7 +41,7 @@ class Span:
         first = self.block.next_live(self.at)
         return first if first < self.end else 0
 
-    def take(self, count: int, below: int) -> Sequence[Job]:
+    def take(self, count: int, below: int, *, is_of_many: bool = False) -> Sequence[Job]:
         """Remove up to `count` jobs with ids below `below`."""
         runs: list[Run] = []
         block, end, left = self.block, min(below, self.end), count
@@ -49,7 +51,7 @@ class Span:
             left -= until - first
             self.at = until
         self.left -= count - left
-        return taken_of(runs) if block.extra is None else [*Taken(runs)]
+        return taken_of(runs, is_of_many) if block.extra is None else [*Taken(runs)]
 
 
 Entry = Job | Span
@@ -173,7 +175,9 @@ class Lane:
                     rows.append(entry)
                     left -= 1
             else:
-                some = entry.take(left, _below(priority, entry.block, bound))
+                some = entry.take(
+                    left, _below(priority, entry.block, bound), is_of_many=count >= MANY
+                )
                 taken += rows, some
                 rows, left = [], left - len(some)
                 self._jobs -= len(some)

@@ -84,9 +84,10 @@ class Taken(Sequence[Job]):
         return found
 
 
-def taken_of(runs: Sequence[Run]) -> Sequence[Job]:
-    """Rows, where that is less work."""
-    if sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
+def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
+    """Rows, where that is less work: not for a few at the edge of many, who would all get one."""
+    is_edge = is_of_many and len(runs) == 1
+    if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
         return [job for run in runs for job in run.block.show(run.ids)]
     for run in runs:
         run.block.lent = max(run.block.lent, run.ids.stop)

@@ -1,5 +1,5 @@
-"""Jobs that wait in blocks are cancelled there, and none gets a row: a purge of a million takes
-from others a tenth of what rows would.
+"""Jobs that wait in blocks are cancelled there, and none gets a row: a purge takes from others
+a third of what rows would.
 
 The state is the same afterwards as if each had been by itself, down to the bytes of the undo log.
 """
@@ -13,12 +13,16 @@ from cluster.machine.effects import EndedTogether
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.beside import have_more
 from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
+from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.jobs.storage.blocks import BLOCK_JOBS_MIN, Block
 from cluster.machine.undo.former import Former
 from cluster.machine.undo.log import PAGE_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from cluster.machine.effects import Effects
+    from cluster.machine.jobs.keys.table import KeyRow
     from cluster.machine.state import State
 
 CANCEL = lifecycle.transitions("cancel")
@@ -49,7 +53,7 @@ def runs_of(state: State, job_ids: list[int]) -> list[Run]:
             return []
         found.append(Run(block, run))
         at += len(run)
-    return [] if have_more(tables, ids) else found
+    return [] if have_more(tables, ids, keys=False) else found
 
 
 def cancel_in_blocks(state: State, job_ids: list[int], reason: str, effects: Effects) -> bool:
@@ -67,7 +71,9 @@ def cancel_in_blocks(state: State, job_ids: list[int], reason: str, effects: Eff
             tables.forget_spec(block.kind)
         some.like.state = after = CANCEL[block.state]
         effects.jobs_withdrawn += [some.like] * len(ids)
-        ended = EndedTogether(some, ids, state.now_ms, (), after, "cancelled", reason)
+        ended = EndedTogether(
+            some, ids, state.now_ms, (), after, "cancelled", reason, needs=tables.job_keys.take(ids)
+        )
         effects.jobs_finished.add_unmade(ended.first(), len(ids), ended)
     state.totals.cancelled += len(job_ids)
     return True
@@ -85,5 +91,13 @@ def _write_down(state: State, job_ids: list[int], runs: list[Run]) -> bool:
     for letter, (block, _) in zip(letters, runs, strict=True):
         letter.job.timer = block.timer
     times = [len(ids) for _, ids in runs]
-    log.write("cancelled", Former(for_many(columns_of(letters), times, job_ids, payloads)))
+    columns = for_many(columns_of(letters), times, job_ids, payloads)
+    log.write("cancelled", Former(columns, _needs(state.tables.job_keys.jobs, job_ids)))
     return True
+
+
+def _needs(keyed: Mapping[int, KeyRow], job_ids: list[int]) -> dict[int, Needs]:
+    """Of those that have keys; many share theirs."""
+    rows = {i: keyed[i] for i in filter(keyed.__contains__, job_ids)} if keyed else {}
+    shared = {row: Needs((), row.keys) for row in {*rows.values()}}
+    return dict(zip(rows, map(shared.__getitem__, rows.values()), strict=True))

@@ -298,6 +298,15 @@ class JobKeys:
         if row is not None:
             self._leave(row)
 
+    def take(self, job_ids: range) -> Sequence[KeyRow | None]:
+        """As `drop` for each. Returns what they had; empty if none had keys."""
+        if not self.jobs or self.jobs.keys().isdisjoint(job_ids):
+            return ()
+        rows = [*map(self.jobs.pop, job_ids, repeat(None))]
+        for row in filter(None, rows):
+            self._leave(row)
+        return rows
+
     def _leave(self, row: KeyRow) -> None:
         row.jobs -= 1
         if not row.jobs:

@@ -19,6 +19,9 @@ from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.jobs.storage.rows import Job
 
 SLICE_JOBS_MIN = 8  # for fewer, the slice costs as much as their rows
+# Among so many times as many, the first and last few are a slice, too: else all that end with them
+# would get rows, and the worker's next batch would be cut in the same place.
+EDGES_FACTOR = 4
 # The last job of a slice or a block keeps its blob alive, up to PACK_FACTOR times what it needs.
 PACK_FACTOR = 8
 
@@ -116,6 +119,11 @@ def are_neighbours(ids: Sequence[int]) -> bool:
         return True
     count = len(ids)
     return ids[-1] - ids[0] == count - 1 and len({*ids}) == count and [*ids] == sorted(ids)
+
+
+def is_edge(ids: Sequence[int], of: Sequence[int]) -> bool:
+    """Whether these are the first or the last of many, see EDGES_FACTOR."""
+    return len(of) >= EDGES_FACTOR * SLICE_JOBS_MIN and (ids[0] == of[0] or ids[-1] == of[-1])
 
 
 def ends_of(lengths: Sequence[int]) -> Ends:
