@@ -99,5 +99,5 @@ def _write_down(state: State, job_ids: list[int], runs: list[Run]) -> bool:
 def _needs(keyed: Mapping[int, KeyRow], job_ids: list[int]) -> dict[int, Needs]:
     """Of those that have keys; many share theirs."""
     rows = {i: keyed[i] for i in filter(keyed.__contains__, job_ids)} if keyed else {}
-    shared = {row: Needs((), row.keys) for row in {*rows.values()}}
+    shared = {row: Needs((), row.keys) for row in dict.fromkeys(rows.values())}
     return dict(zip(rows, map(shared.__getitem__, rows.values()), strict=True))
