@@ -34,6 +34,15 @@ def newest(
     `outlines` are all chunks of the band, highest last id first."""
     reaching: list[Outline] = []  # those that may hold the job at hand
     heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []  # the next row of each that fits
+    # Those that were read stay for as long as they reach: together they may be larger than any
+    # cache, and each is asked about every job.
+    held: dict[int, Chunk] = {}
+
+    def once(chunk_id: int) -> Chunk:
+        if chunk_id not in held:
+            held[chunk_id] = read(chunk_id)
+        return held[chunk_id]
+
     place = 0
     while True:
         while place < len(outlines) and not (heads and outlines[place].last_id < -heads[0][0]):
@@ -41,15 +50,18 @@ def newest(
             place += 1
             reaching.append(outline)
             if outline.fits:
-                rows = read(outline.chunk_id)
+                rows = once(outline.chunk_id)
                 _push(heads, place, rows, iter(reversed(rows.matching(query, before_id))))
         if not heads:
             return
         job_id, index, number, rows, left = heapq.heappop(heads)
         position = rows.find(-job_id)
         _push(heads, number, rows, left)
-        reaching = [each for each in reaching if each.first_id <= -job_id]
-        if position is not None and not _is_replaced(-job_id, -index, reaching, read):
+        if passed := [each for each in reaching if each.first_id > -job_id]:
+            reaching = [each for each in reaching if each.first_id <= -job_id]
+            for each in passed:
+                held.pop(each.chunk_id, None)
+        if position is not None and not _is_replaced(-job_id, -index, reaching, once):
             yield rows, position
 
 

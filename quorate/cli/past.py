@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..wire.own_folders import OwnFolder
@@ -79,6 +80,8 @@ def run_export(args: argparse.Namespace) -> int:
     """quorate incident export"""
     more = ["--open"] if args.open else []
     file = args.file or f"{datetime.now(UTC):%Y%m%d-%H%M%S}.incident"
+    if Path(file).is_file():
+        raise UsageError(f"{file} exists: give another name, or remove it")
     return _look(args, _show_export, "export", "--into", file, *more)
 
 

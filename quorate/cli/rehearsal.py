@@ -88,7 +88,8 @@ def _hand_over(args: argparse.Namespace) -> int:
 def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
     """What starts the command line of a release, and the variables that it needs."""
     for each in (path, path / "bin" / "quorate", path / ".venv" / "bin" / "quorate"):
-        if each.is_file() and os.access(each, os.X_OK):
+        # Any other program that ends with 0 would be taken for a release that does well.
+        if each.name.startswith("quorate") and each.is_file() and os.access(each, os.X_OK):
             return [str(each)], {}
     if (path / "quorate" / "__main__.py").is_file():
         return [sys.executable, "-P", "-m", "quorate"], {"PYTHONPATH": str(path)}

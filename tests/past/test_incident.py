@@ -73,6 +73,8 @@ def test_two_times_are_enough(
     told = json.loads(capfd.readouterr().out)
     assert (told["until"], told["shows_it"]) == ("oldest(mail) > 150s", True)
     assert main(["run", told["to_file"]]) == 1
+    assert quorate(["incident", "export", told["to_file"], *RANGE, "--data", "log"]) == 2
+    assert "exists: give another name" in capfd.readouterr().err
 
 
 def test_dead_letters_are_a_trouble_too_and_calm_is_none(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from datetime import UTC, datetime
@@ -295,6 +296,7 @@ def test_a_checkout_is_a_release_and_another_folder_is_none(
     words = ["rehearse", "--release", str(tmp_path), "--data", "x"]
     assert quorate(words) == 2
     assert "virtual environment" in capfd.readouterr().err
+    assert quorate(["rehearse", "--release", sys.executable, "--data", "x"]) == 2
     (tmp_path / "quorate").mkdir()
     (tmp_path / "quorate" / "__init__.py").touch()
     (tmp_path / "quorate" / "__main__.py").write_text("print('the next one')")

@@ -1,0 +1,30 @@
+"""A listing reads each chunk once, also where those of a band are more than the cache holds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from history_rig import ended, job
+
+from cluster.history.chunks.chunk import Chunk
+from cluster.history.record import Query
+from cluster.history.store import Store
+
+
+class Counting(Store):
+    reads = 0
+
+    def chunk(self, chunk_id: int) -> Chunk:
+        self.reads += 1
+        return super().chunk(chunk_id)
+
+
+def test_jobs_that_ended_several_times_cost_no_read_each(tmp_path: Path) -> None:
+    """As after a purge and its undo."""
+    store = Counting(tmp_path / "history.sqlite", cache_bytes=0)
+    for index in (1, 2, 3):
+        store.write(ended([job(job_id, index) for job_id in range(1, 101)]), index, durable=False)
+    rows, _ = store.page(Query(), 1_000, 500)
+    store.close()
+    assert [(row.job_id, row.index) for row in rows] == [(i, 3) for i in range(100, 0, -1)]
+    assert store.reads == 3
