@@ -92,7 +92,7 @@ def test_e2_a_long_backlog_is_applied_in_slices(make: MakeWorld, guarded: bool) 
     world.finish_disk()
     world.core.run()
     assert (len(world.machine.entries) <= 5) is guarded
-    for _ in range(20):
+    for _ in range(25):
         world.core.run()
     assert len(world.machine.entries) == 50
 

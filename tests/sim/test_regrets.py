@@ -15,6 +15,6 @@ def test_each_runs_as_if_nobody_had_cancelled_it(seed: int) -> None:
 
 
 def test_who_compares_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(UndoLog, "keep_live", lambda *_: iter(()))  # nothing is written down
+    monkeypatch.setattr(UndoLog, "write", lambda *_: None)  # nothing is written down
     report = run_seed(1, 0.2, regrets=True)
     assert "stays cancelled" in report.failures[0]
