@@ -88,7 +88,7 @@ NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
 # Jobs of a request about thousands, under full load: 2 % of what two slow cores do.
 # In a block one with keys counts twice.
-ROWS_PER_S, IN_BLOCKS_PER_S = 500, 2_000
+ROWS_PER_S, IN_BLOCKS_PER_S = 500, 1_000
 MANY_PATIENCE_S = 60.0  # of clients that send such a request, also to a node that forwards it
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
