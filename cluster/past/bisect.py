@@ -16,8 +16,8 @@ from cluster.machine.state import State
 
 from .acts import Act, Acts
 from .arrivals import Arrivals, Arrived
-from .conditions import Condition, alike, parse_condition
-from .record import Record, Start, replay
+from .conditions import Oldest, alike, parse_condition
+from .record import Record, Start, Step, replay
 
 SUSPECTS = 10
 
@@ -30,9 +30,10 @@ class Range(NamedTuple):
 
 
 class Found(Struct, frozen=True):
-    """The trouble began with the entry at `index`. `did`: what people did by it; `before`: what
-    they did before that has to do with the same thing, newest first. `times`: so often it began
-    between two states of the past, first at `first_ms`, of which this was the last time."""
+    """The trouble began with the entry at `index`, or in the quiet before it. `did`: what people
+    did by it; `before`: what they did before that has to do with the same thing, newest first.
+    `times`: so often it began between two states of the past, first at `first_ms`, of which this
+    was the last time."""
 
     index: int
     at_ms: int
@@ -105,34 +106,75 @@ def _last_began(intervals: list[_Interval], text: str) -> int | None:
     return low
 
 
+class _Watch:
+    """Asks a condition while the log is applied to a state, and keeps when it last came to hold."""
+
+    def __init__(self, text: str, state: State, wanted: Range) -> None:
+        self._condition = parse_condition(text)
+        self._state = state
+        self._wanted = wanted
+        self._acts, self._arrivals = Acts(state), Arrivals(state, self._condition.about)
+        self._found: Found | NotFound = NotFound()
+        self._is_so: bool | None = None
+
+    def begin(self, at_ms: int) -> None:
+        """The first look, after which a change is one."""
+        self._is_so = self._condition.holds(self._state) or self._waited_until(at_ms) is not None
+        self._found = NotFound(at_ms if self._is_so else 0)
+
+    def before(self, step: Step) -> None:
+        """Time has passed since the last entry, and the range may have begun meanwhile."""
+        from_ms, to_ms = self._wanted
+        if step.batch.now_ms >= from_ms:
+            if self._is_so is None:
+                self.begin(round(from_ms))
+            at_ms = None if self._is_so else self._waited_until(min(step.batch.now_ms, to_ms))
+            if at_ms is not None:
+                self._began(step.index, max(at_ms, self._state.now_ms), [])
+        self._acts.look(step)
+
+    def after(self, step: Step) -> None:
+        did = self._acts.take(step)
+        self._arrivals.take()
+        if self._is_so is None:
+            return
+        if not self._condition.holds(self._state):
+            self._is_so = False
+        elif not self._is_so:
+            self._began(step.index, self._state.now_ms, did)
+
+    def _waited_until(self, now_ms: float) -> int | None:
+        """Only a wait becomes a trouble without an entry."""
+        if not isinstance(self._condition, Oldest):
+            return None
+        return self._condition.since_ms(self._state, round(now_ms))
+
+    def _began(self, index: int, at_ms: int, did: list[Act]) -> None:
+        about, last = self._condition.about, self._found
+        times, first_ms = (last.times + 1, last.first_ms) if isinstance(last, Found) else (1, at_ms)
+        before = [act for act in self._acts.about(about, SUSPECTS) if act not in did]
+        did = [act for act in did if act.concerns(about)]
+        self._found = Found(index, at_ms, did, before, self._arrivals.most(), times, first_ms)
+        self._is_so = True
+
+    def result(self) -> Found | NotFound:
+        if isinstance(self._found, Found):
+            return self._found
+        about = self._condition.about
+        before = self._acts.about(about, SUSPECTS)
+        return replace(
+            self._found, before=before, alike=[] if before else alike(self._state, about)
+        )
+
+
 def _search(
     record: Record, text: str, interval: _Interval, state: State, wanted: Range
 ) -> Found | NotFound:
-    condition: Condition = parse_condition(text)
-    acts, arrivals = Acts(state), Arrivals(state, condition.about)
-    found: Found | NotFound = NotFound()
-    was_so, times, first_ms = None, 0, 0
-    if state.now_ms >= wanted.from_ms:
-        was_so = condition.holds(state)
-        found = NotFound(interval.start.at_ms) if was_so else found
-    for step in replay(record, interval.start, state, acts.look, interval.following):
+    watch = _Watch(text, state, wanted)
+    if max(state.now_ms, interval.start.at_ms) >= wanted.from_ms:
+        watch.begin(interval.start.at_ms)
+    for step in replay(record, interval.start, state, watch.before, interval.following):
         if step.batch.now_ms > wanted.to_ms:
             break
-        did = acts.take(step)
-        arrivals.take()
-        if state.now_ms < wanted.from_ms:
-            continue
-        is_so = condition.holds(state)
-        if was_so is None and is_so:
-            found = NotFound(state.now_ms)
-        elif is_so and not was_so:
-            times, first_ms = times + 1, first_ms or state.now_ms
-            about = condition.about
-            before = [act for act in acts.about(about, SUSPECTS) if act not in did]
-            did = [act for act in did if act.concerns(about)]
-            found = Found(step.index, state.now_ms, did, before, arrivals.most(), times, first_ms)
-        was_so = is_so
-    if isinstance(found, Found):
-        return found
-    before = acts.about(condition.about, SUSPECTS)
-    return replace(found, before=before, alike=[] if before else alike(state, condition.about))
+        watch.after(step)
+    return watch.result()

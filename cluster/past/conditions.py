@@ -205,18 +205,22 @@ class Oldest:
         self._not_before_ms = 0  # no job can have waited for so long before
 
     def holds(self, state: State) -> bool:
-        if state.now_ms < self._not_before_ms or not views.queue(state, self.about.name).ready:
-            return False
+        return self.since_ms(state, state.now_ms) is not None
+
+    def since_ms(self, state: State, now_ms: int) -> int | None:
+        """When a job's wait got too long, if one is at `now_ms` and the state stays until then."""
+        if now_ms < self._not_before_ms or not views.queue(state, self.about.name).ready:
+            return None
         if self._job_id:  # mostly it is still the same one
             job = state.tables.jobs.get(self._job_id)
-            if job is not None and self._waits(job, state.now_ms):
-                return True
+            if job is not None and self._waits(job, now_ms):
+                return job.run_at_ms + self._limit_ms
         job_id, due_ms = min(_due(state, self.about.name), key=lambda each: each[1])
-        if state.now_ms - due_ms > self._limit_ms:
+        if now_ms - due_ms > self._limit_ms:
             self._job_id = job_id
-            return True
+            return due_ms + self._limit_ms
         self._job_id, self._not_before_ms = 0, due_ms + self._limit_ms + 1
-        return False
+        return None
 
     def _waits(self, job: Job, now_ms: int) -> bool:
         return job.state == lifecycle.READY and now_ms - job.run_at_ms > self._limit_ms

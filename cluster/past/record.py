@@ -112,8 +112,9 @@ def open_record(text: str, scratch: Path) -> Record:
     if not is_address(text) and is_log(Path(text)):
         folder = scratch / "node"
         unpack_log(Path(text), folder)
-        has_backups = (folder / BACKUPS).is_dir()
-        return _of_backups(str(folder / BACKUPS), scratch) if has_backups else _of_node(folder)
+        backups = folder / BACKUPS
+        sent = _of_backups(str(backups), scratch) if backups.is_dir() else _of_node(folder)
+        return sent._replace(where="the node's data")
     if not is_address(text) and (Path(text) / IDENTITY_FILE).is_file():
         return _of_node(Path(text))
     return _of_backups(text, scratch)

@@ -63,7 +63,7 @@ def test_a_trouble_that_comes_later_names_what_was_done_before(
 ) -> None:
     keep(tmp_path, STORY)
     code, told = asked(capsys, "--until", "oldest(mail) > 5m", str(tmp_path))
-    assert (code, told["at"], told["did"]) == (0, "2025-12-01T14:08:20.000Z", [])
+    assert (code, told["at"], told["did"]) == (0, "2025-12-01T14:07:00.000Z", [])
     before = [(act["by"], act["what"]) for act in told["before"]]
     assert before == [  # nothing of eve, who has paused another queue
         ("ann (0123)", "concurrency of queue mail from 50 to 5"),
@@ -71,8 +71,28 @@ def test_a_trouble_that_comes_later_names_what_was_done_before(
     ]
     assert told["submitted"] == [
         {"by": "bob (0123)", "task": "send", "jobs": 30},
-        {"by": "carl (0123)", "task": "send", "jobs": 2},
+        {"by": "carl (0123)", "task": "send", "jobs": 1},
     ]
+
+
+@pytest.mark.parametrize("command", [CancelJobs([1], ""), SetControl("queue", "mail", True)])
+def test_a_wait_gets_too_long_between_entries_and_the_next_is_not_to_blame(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], command: object
+) -> None:
+    """It is found also if that entry ends it."""
+    keep(tmp_path, [(10, submitted(1)), (3_000, signed("ann", command))])
+    code, told = asked(capsys, "--until", "oldest(mail) > 5m", str(tmp_path))
+    assert (code, told["at"]) == (0, "2025-12-01T14:05:10.000Z")
+    assert told["did"] == told["before"] == []
+
+
+def test_the_first_entry_of_a_range_may_begin_the_trouble(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keep(tmp_path, STORY)
+    since = "--from", "2025-12-01T14:02:05Z"
+    code, told = asked(capsys, "--until", "concurrency(mail) < 50", *since, str(tmp_path))
+    assert (code, told["at"]) == (0, "2025-12-01T14:02:11.000Z")
 
 
 def test_what_is_done_to_many_is_told_once_with_who_did_it(
@@ -204,10 +224,10 @@ def test_only_the_range_that_is_asked_for_counts(
     code, told = asked(capsys, *until, "--to", "2025-12-01T14:02:00Z", str(tmp_path))
     assert (code, told["found"], told["already_at"]) == (1, False, None)
     code, told = asked(capsys, *until, "--from", "2025-12-01T14:03:00Z", str(tmp_path))
-    assert (code, told["found"], told["already_at"]) == (1, False, "2025-12-01T14:03:20.000Z")
+    assert (code, told["found"], told["already_at"]) == (1, False, "2025-12-01T14:03:00.000Z")
     show_bisect(told)
     assert capsys.readouterr().out.splitlines()[:2] == [  # the log itself reaches back further
-        "concurrency(mail) < 50: already so at 2025-12-01 14:03:20Z, where the search begins",
+        "concurrency(mail) < 50: already so at 2025-12-01 14:03:00Z, where the search begins",
         "An earlier --from may tell more",
     ]
     assert main(["bisect", *until, "--to", "2025-11-01T00:00:00Z", str(tmp_path)]) == 1
@@ -234,7 +254,10 @@ async def test_jobs_wait_on_while_nothing_enters_the_log(
         assert await asyncio.to_thread(command_line, ["bisect", *asks]) == 0
         file = str(tmp_path / "mail.incident")
         assert await asyncio.to_thread(command_line, ["incident", "export", file, *asks]) == 0
-    assert json.loads(capfd.readouterr().out.splitlines()[1])["shows_it"]
+        assert json.loads(capfd.readouterr().out.splitlines()[1])["shows_it"]
+        early = "--to", "2001-01-01T00:00:00Z"
+        assert await asyncio.to_thread(command_line, ["bisect", *asks, *early]) == 1
+    assert "quorate: the node's data reaches back to" in capfd.readouterr().err
 
 
 def test_time_goes_on_only_as_far_as_the_log_is_known_to_be_quiet(

@@ -52,13 +52,13 @@ def test_it_shows_the_trouble_without_what_is_secret(
     assert json.loads(capsys.readouterr().out)["shows_it"]
     assert main(["run", str(file)]) == 1
     told = json.loads(capsys.readouterr().out)
-    assert told["at"] == "2025-12-01T14:06:40.000Z"
+    assert told["at"] == "2025-12-01T14:05:10.000Z"
     assert "paused queue mail" in told["before"][0]["what"]
     for word in (b"Grace", b"opper", b"1947", b"ann", b"bob"):
         assert word not in content(file), word
     with pytest.raises(AssertionError, match="the trouble is still there") as failed:
         check_incident(file)
-    assert "14:06:40Z  oldest(mail) > 5m, from log entry" in str(failed.value)
+    assert "14:05:10Z  oldest(mail) > 5m, from log entry" in str(failed.value)
     assert ": paused queue mail" in str(failed.value)
 
 
