@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from cluster.actors.proposals.proposer import Part
 from cluster.actors.services import NotLeader, Overloaded, Services
@@ -11,6 +11,8 @@ from cluster.machine.levels import COMMAND_LEVELS
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import MeasuredItem
 from quorate.wire.workers import EndRequest
+
+HELD_MAX = 20_000  # of one worker, whose results may never come
 
 
 class _Measures:
@@ -23,20 +25,22 @@ class _Measures:
         self._raft, self._worker_id, self._items = raft, worker_id, items
 
     def parts(self) -> list[Part]:
-        items = self._items
+        items, jobs = self._items, self._raft.state.tables.jobs
+        rows = [jobs.row(item.job_id) if item.took_ms else None for item in items]
+        now_ms = self._raft.now_ms  # as late as can be, since the entry's time is taken after it
+        ways_ms = [
+            0 if job is None else max(now_ms - job.started_ms - item.took_ms, 0)
+            for item, job in zip(items, rows, strict=True)
+        ]
         command = MeasureJobs(
             self._worker_id,
             [item.job_id for item in items],
             [item.attempt for item in items],
             [min(item.cpu_us, AMOUNT_MAX) for item in items],
             [min(item.memory_bytes, AMOUNT_MAX) for item in items],
-            [min(item.slotless_ms + self._way_ms(item), AMOUNT_MAX) for item in items],
+            [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, ways_ms, strict=True)],
         )
         return [(command, None)]
-
-    def _way_ms(self, item: MeasuredItem) -> int:
-        job = self._raft.state.tables.jobs.row(item.job_id) if item.took_ms else None
-        return 0 if job is None else max(self._raft.now_ms - job.started_ms - item.took_ms, 0)
 
     def failed(self, error: Exception) -> None:
         """What is lost is not known then, and no job depends on it."""
@@ -51,6 +55,29 @@ def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -
         services.proposer.propose_late(_Measures(services.raft, worker_id, items))
     except (NotLeader, Overloaded):
         return
+
+
+class StreamMeasures:
+    """Those of one connection. What is said of an attempt that shared a slot waits for its result,
+    to enter the log together with it: each would pay for all the time between the two."""
+
+    __slots__ = ("_held", "_services", "_worker_id")
+
+    def __init__(self, services: Services, worker_id: int) -> None:
+        self._services, self._worker_id = services, worker_id
+        self._held: dict[int, MeasuredItem] = {}
+
+    def take(self, items: Sequence[MeasuredItem]) -> None:
+        if len(self._held) < HELD_MAX:
+            self._held.update((item.job_id, item) for item in items if item.took_ms)
+            items = [item for item in items if not item.took_ms]
+        measure(self._services, self._worker_id, items)
+
+    def before_ends(self, job_ids: Iterable[int]) -> None:
+        """Their results are proposed next."""
+        if held := self._held:
+            items = [held.pop(job_id) for job_id in job_ids if job_id in held]
+            measure(self._services, self._worker_id, items)
 
 
 def measure_end(

@@ -15,6 +15,7 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.outputs import Fault, Outputs, fault_of
 from cluster.api.workers import frames
 from cluster.api.workers.frames import Results
+from cluster.api.workers.measures import StreamMeasures
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
@@ -43,6 +44,7 @@ class ReportIntake:
         """`put` takes frames to the worker, `ended` is told once why results are not booked."""
         self.items = 0
         self.has_ended = False
+        self.measures: StreamMeasures | None = None  # if the worker has said any
         self._registry = registry
         self._worker_id = worker_id
         self._outputs = outputs
@@ -112,6 +114,8 @@ class ReportIntake:
         if done is None or self._has_fault(done):
             self._task = asyncio.create_task(self._by_hand(self._taken))
             return
+        if self.measures is not None:
+            self.measures.before_ends(done.job_ids)
         try:
             self._registry.completions.add(self._report(done))
         except Exception as error:
@@ -186,6 +190,8 @@ class ReportIntake:
         errors: list[AttemptError] = []
         held: list[Held] = []
         for frame in taken:
+            if self.measures is not None:
+                self.measures.before_ends(frame.ids)
             match frame:
                 case Failed():
                     errors += [frames.error_of(item) for item in frame.items]

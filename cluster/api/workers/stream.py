@@ -31,7 +31,7 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.api.workers import frames
 from cluster.api.workers.frame_queue import FrameQueue
 from cluster.api.workers.frames import BadFrame, Results
-from cluster.api.workers.measures import measure
+from cluster.api.workers.measures import StreamMeasures
 from cluster.api.workers.reports import ReportIntake
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.levels import COMMAND_LEVELS
@@ -340,7 +340,10 @@ class Connection:
 
                 steps.take(self.services, worker_id, frame, self._outbox.put)
             case from_worker.Measured():
-                measure(self.services, worker_id, frame.items)
+                intake = self._intake
+                assert intake is not None
+                intake.measures = intake.measures or StreamMeasures(self.services, worker_id)
+                intake.measures.take(frame.items)
             case from_worker.Over():
                 self._registry.overrunning(worker_id, [(i.job_id, i.attempt) for i in frame.items])
             case from_worker.Drain():

@@ -28,6 +28,21 @@ async def test_the_way_of_their_results_is_not_paid_for(api: Api) -> None:
     assert await micros(api, ids) == [250_000] * 3 + [LAG_MS * 1_000]
 
 
+async def test_nor_the_entries_that_come_before_theirs(api: Api) -> None:
+    ids = [int(await api.submit()) for _ in range(3)]
+    async with linked(api) as link:
+        await link.register(slots=1, labels=PRICE)
+        await link.send("credit", 3)
+        await link.next()
+        api.node.clock.advance(TOOK_MS)
+        await link.send("measured", [[i, 1, 0, 0, TOOK_MS * 3 // 4, TOOK_MS] for i in ids])
+        for number, job_id in enumerate(ids, 1):
+            await link.send("done", number, [[job_id, 1]])
+            assert await link.next() == ["ack", number, []]
+            api.node.clock.advance(TOOK_MS)
+    assert await micros(api, ids) == [250_000] * 3
+
+
 async def test_nor_by_requests(api: Api) -> None:
     worker = await api.worker(1, labels=PRICE)
     job_id = int(await api.submit())
