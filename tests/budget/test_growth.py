@@ -9,9 +9,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from steps import Steps
 
 from bench import growth
+from cluster.actors.forecast.forecasts import Question, forecast
+from cluster.history.totals import HOUR_MS
+from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.limits.table import SetLimit
+from cluster.machine.model import JobSpec
+from cluster.machine.queues import SetControl
 
 MOST = 1.5
 ROUNDS = 3
@@ -44,3 +52,18 @@ def test_ten_times_as_many_cost_an_operation_no_more(
     gc.unfreeze()
     ratios = {what: min(many[what]) / min(few[what]) for what in few}
     assert max(ratios.values()) <= MOST, ratios
+
+
+def test_keys_locks_and_dependencies_of_a_few_cost_a_forecast_no_step_for_the_others() -> None:
+    def steps_among(count: int) -> int:
+        state = state_of(SetControl("queue", "shut", paused=True), jobs("shut", count))
+        tell(state, SetLimit("key", "customer", concurrency=1))
+        tell(state, jobs("api", 1), KeyColumns(("customer",), [["ann"]]))
+        behind = LinkedGroup(JobSpec("send", "etl"), [b"1"], depends_on=(Dependency(500),))
+        tell(state, SubmitLinked([behind, LinkedGroup(behind.spec, [b"1"], locks=("db",))]))
+        with (steps := Steps()).counting():
+            told = forecast(state, PAST, NOW_MS, Question(HOUR_MS))
+        assert {each.queue: each.waiting for each in told.queues}["shut"] == count
+        return steps.total
+
+    assert steps_among(10_000) <= MOST * steps_among(1_000)

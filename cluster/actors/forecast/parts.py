@@ -59,6 +59,11 @@ class Parts:
         """Whether some jobs belong to a part because of their numbers."""
         return bool(self._ranges)
 
+    def edges(self) -> set[int]:
+        """The ids at which `find` may give something else than for the one before."""
+        of_ranges = (edge for first, end, _ in self._ranges for edge in (first, end))
+        return {*self.of_job, *(job_id + 1 for job_id in self.of_job), *of_ranges}
+
     def _in_range(self, job_id: int) -> int:
         at = bisect_right(self._ranges, (job_id, ENDLESS, 0))
         if at and job_id < self._ranges[at - 1][1]:

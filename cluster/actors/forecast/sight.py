@@ -5,8 +5,10 @@ Read in a forked child, so it may take its time and must change nothing that oth
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Mapping
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -18,7 +20,7 @@ from cluster.actors.forecast.parts import Named, Parts
 from cluster.actors.forecast.usual import Usual
 from cluster.actors.forecast.workforce import Workforce
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import Asks
+from cluster.machine.jobs.keys.table import Asks, KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Block, Job, SpecRow
 from cluster.policy.forecast import Lot, Outlook, Running
@@ -91,13 +93,17 @@ class _Reader:
             if self._without and leaves_out(self._without, row.lane)
         }
         self._read_rows([*tables.jobs.all_rows()])
+        edges = sorted({*parts.edges(), *self._turns, *(job_id + 1 for job_id in self._turns)})
         for block in tables.jobs.blocks.values():
-            self._read_block(block)
+            if id(block.kind) not in self._left_out:
+                inside = edges[bisect_right(edges, block.id) : bisect_left(edges, block.end)]
+                for start, end in pairwise([block.id, *inside, block.end]):
+                    self._read_stretch(block, start, end)
 
     # -- jobs ------------------------------------------------------------------------------------
 
-    def _apart(self, job_id: int) -> Apart:
-        row, turn = self._keyed.get(job_id), self._turns.get(job_id)
+    def _apart(self, job_id: int, row: KeyRow | None) -> Apart:
+        turn = self._turns.get(job_id)
         if turn is None:
             if row is None:
                 return PLAIN
@@ -141,21 +147,21 @@ class _Reader:
                 self._again[spec_id, int(moment)] += count * is_again
 
     def _read_job(self, job: Job) -> None:
-        spec, apart = job.kind, self._apart(job.id)
+        spec, apart = job.kind, self._apart(job.id, self._keyed.get(job.id))
         if job.state == lifecycle.RUNNING:
             self._running.append((job, apart))
         elif id(spec) not in self._left_out:
             self._wait(spec, apart, job.id, job.run_at_ms, 1)
 
-    def _read_block(self, block: Block) -> None:
-        spec = block.kind
-        if id(spec) in self._left_out:
-            return
-        if self._keyed or self._turns or self.parts.of_job or self.parts.has_ranges:
-            for job_id in block.ids():
-                self._wait(spec, self._apart(job_id), job_id, block.run_at_ms, 1)
-        else:
-            self._wait(spec, PLAIN, block.id, block.run_at_ms, block.live)
+    def _read_stretch(self, block: Block, start: int, end: int) -> None:
+        """Neighbours that differ by their keys at most. So a workflow or a lock elsewhere costs a
+        million others no step each."""
+        by_keys: Mapping[KeyRow | None, int] = {None: block.count(start, end)}
+        if self._keyed:
+            by_keys = Counter(map(self._keyed.get, block.ids_between(start, end)))
+        for row, jobs in by_keys.items():
+            if jobs:
+                self._wait(block.kind, self._apart(start, row), start, block.run_at_ms, jobs)
 
     def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
         part = self.parts.find(job_id)

@@ -45,7 +45,7 @@ class Part(Span):
         return self.left
 
     def ids(self) -> Iterator[int]:
-        return (job_id for job_id in self.block.ids() if self.at <= job_id < self.end)
+        return self.block.ids_between(self.at, self.end)
 
 
 Arrival = Job | Block | Part

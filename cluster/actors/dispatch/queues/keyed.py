@@ -118,7 +118,7 @@ class KeyedLane:
             self._held.looks_left -= 1
             self._join(keyed.get(entry.id), entry)
             return
-        ids = [job_id for job_id in entry.block.ids() if entry.at <= job_id < entry.end]
+        ids = [*entry.block.ids_between(entry.at, entry.end)]
         self._held.looks_left -= len(ids)
         for row, run in groupby(ids, key=keyed.get):
             some = list(run)

@@ -98,6 +98,13 @@ class Block(Struct, gc=False):
         ids = range(self.id, self.end)
         return iter(ids) if self.gone is None else compress(ids, map((0).__eq__, self.gone))
 
+    def ids_between(self, start: int, end: int) -> Iterator[int]:
+        """Of those that are here now, from one id of the block to before another."""
+        ids, gone = range(start, end), self.gone
+        if gone is None:
+            return iter(ids)
+        return compress(ids, map((0).__eq__, gone[start - self.id : end - self.id]))
+
     def run(self, ids: Sequence[int], at: int) -> list[int]:
         """The jobs of `ids` from position `at` on that are in the block and follow each other."""
         first = ids[at]
