@@ -213,11 +213,12 @@ class Bench:
         self.alone = Row("none")
         self.rows = [Row(each.name) for each in commands]
 
-    async def run(self, rounds: int) -> None:
+    async def run(self, rounds: int, long_rounds: int) -> None:
         """As far as there is time."""
-        for number in range(rounds):
+        for number in range(max(rounds, long_rounds)):
             for command, row in zip(self._commands, self.rows, strict=True):
-                if time.monotonic() < self._ends_s and not (command.is_long and number):
+                is_due = number < (long_rounds if command.is_long else rounds)
+                if is_due and time.monotonic() < self._ends_s:
                     await self._one(command, row)
 
     async def _one(self, command: Command, row: Row) -> None:
@@ -275,7 +276,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
                 await cluster.worker("w2", "bench.tasks:app", slots=SLOTS)
             await asyncio.sleep(SETTLE_S)
             bench = Bench(Meter(cluster, posting, options.seconds), commands, ends_s)
-            await bench.run(options.rounds)
+            await bench.run(options.rounds, options.long_rounds)
         return [bench.alone, *bench.rows], await replicas_equal(cluster)
 
 
@@ -290,6 +291,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--mass", type=int, default=MASS, help="that are purged, or cancelled")
     parser.add_argument("--price", action="store_true", help="the worker keeps its price")
+    parser.add_argument("--long-rounds", type=int, default=1, help="of commands that take minutes")
     parser.add_argument("--minutes", type=float, default=30.0, help="for all of it, at most")
     parser.add_argument("--seconds", type=float, default=10.0, help="of a turn, at least")
     parser.add_argument("--only", nargs="+", default=[], help="commands with one of these texts")

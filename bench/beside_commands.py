@@ -50,7 +50,7 @@ def waiting(jobs: int, mass: int = MASS) -> Iterator[bytes]:
 @dataclass
 class Command:
     """`run` does it, and tells whether the answer was right; `before` is not measured. One that
-    `is_long` takes minutes, and has a single turn."""
+    `is_long` takes minutes, and has fewer turns."""
 
     name: str
     run: Callable[[], Awaitable[bool]]
@@ -174,7 +174,7 @@ class Commands:
         return bool(told["found"] and told["did"][0]["what"] == "paused queue night")
 
     async def _export(self) -> bool:
-        file = self._folder / f"{self._round}.incident"
+        file = self._folder / f"{self._since:%H%M%S}.incident"
         told = await self.quorate("incident", "export", *self._trouble(), str(file))
         return bool(told["shows_it"] and file.exists())
 
