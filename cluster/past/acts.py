@@ -22,7 +22,7 @@ from cluster.machine.commands import decode_command
 from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import EVERY
 from cluster.machine.state import State
-from cluster.machine.undo.log import APART, Undo
+from cluster.machine.undo.log import APART, Undo, UndoEntry
 from cluster.machine.undo.schedules import schedule_of
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
 from quorate.wire.parsing.releases import RELEASE
@@ -41,7 +41,8 @@ CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
 
 class Act(Struct, frozen=True):
     """`before` and `after` are as in the audit trail, JSON; `things` are what it touched beside its
-    target: the queue of a job, for instance. `index` 0: from before the log that was read."""
+    target: the queue of a job, for instance. `index` 0: from before the log that was read.
+    `deed`: what it was part of, if that could be taken back."""
 
     index: int
     at_ms: int
@@ -51,6 +52,7 @@ class Act(Struct, frozen=True):
     before: Any
     after: Any
     things: frozenset[Thing]
+    deed: UndoEntry | None = None
 
     def concerns(self, thing: Thing) -> bool:
         """Also what pauses all queues, or a worker that serves all."""
@@ -81,6 +83,7 @@ class _Seen(Struct):
     target: str
     before: Any
     things: frozenset[Thing]
+    deed: UndoEntry | None = None
 
 
 class Acts:
@@ -116,7 +119,8 @@ class Acts:
             return _Seen(inner, is_signed, "", None, frozenset())
         target, before = AUDITED[type(inner)][1](self._state, inner)
         things = frozenset(_touched(self._state, inner))
-        return _Seen(inner, is_signed, target, _plain(before), things)
+        deed = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
+        return _Seen(inner, is_signed, target, _plain(before), things, deed)
 
     def take(self, step: Step) -> list[Act]:
         """What people did by the entry, once it is applied."""
@@ -140,9 +144,8 @@ class Acts:
             is_lost = isinstance(one.command, RemoveWorker) and one.command.lost
             by = CLUSTER if is_lost or views.opening(state) is not None else ""
             things = one.things | _named(one.target) | _shown(one.before) | _shown(after)
-            acts.append(
-                Act(step.index, state.now_ms, by, action, one.target, one.before, after, things)
-            )
+            what = action, one.target, one.before, after
+            acts.append(Act(step.index, state.now_ms, by, *what, things, one.deed))
         self.found.extend(acts)
         return acts
 
@@ -228,10 +231,11 @@ def _templates(state: State, thing: Thing) -> Iterator[Thing]:
 
 def _of_trail(entry: Entry, index: int, seen: Iterable[_Seen]) -> Act:
     before, after = msgspec.json.decode(entry.before), msgspec.json.decode(entry.after)
-    touched = [one.things for one in seen if one.target == entry.target]
-    things = _named(entry.target).union(_shown(before), _shown(after), *touched)
+    own = [one for one in seen if one.target == entry.target]
+    things = _named(entry.target).union(_shown(before), _shown(after), *(one.things for one in own))
+    deed = own[0].deed if own else None
     return Act(
-        index, entry.at_ms, entry.by, entry.action, entry.target, before, after, frozenset(things)
+        index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, deed
     )
 
 

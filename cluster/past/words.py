@@ -24,7 +24,10 @@ CHARACTERS_MAX = 80
 
 def words_of(act: Act) -> str:
     """One line, which a terminal takes as text whatever people have written."""
-    return "".join(each if each.isprintable() else " " for each in _words_of(act))
+    words = _words_of(act)
+    if act.deed is not None and act.action != "undo":
+        words += f" by {act.deed.action!r}, undo {act.deed.id}"
+    return "".join(each if each.isprintable() else " " for each in words)
 
 
 def _words_of(act: Act) -> str:

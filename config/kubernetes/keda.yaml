@@ -35,7 +35,8 @@ spec:
   triggers:
     - type: metrics-api
       metadata:
-        url: "http://quorate-api:8000/v1/scaling?pool=default&target_seconds=60"
+        # KEDA asks from a namespace of its own: in place of `default.svc` name that of the nodes.
+        url: "http://quorate-api.default.svc:8000/v1/scaling?pool=default&target_seconds=60"
         valueLocation: "items.0.wanted_workers"
         targetValue: "1"
         authMode: apiKey
@@ -45,6 +46,6 @@ spec:
     # In place of the first, where Prometheus scrapes all nodes:
     # - type: prometheus
     #   metadata:
-    #     serverAddress: http://prometheus:9090
+    #     serverAddress: http://prometheus.monitoring.svc:9090
     #     query: max(max_over_time(quorate_pool_workers{pool="default",kind="wanted"}[1m]))
     #     threshold: "1"

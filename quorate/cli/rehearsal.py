@@ -238,7 +238,7 @@ def _show(told: dict[str, Any]) -> None:
     elif told["fields"]:
         print("do not upgrade: all digests are equal, but not all that they stand for")
     else:
-        print("there was nothing to compare with: ask again when the cluster has done more")
+        print("there was nothing to compare with: ask a node, without --data, or again later")
     if told["commands"]:
         print(f"  commands of entry {told['last']}: {', '.join(told['commands'])}")
     for field in told["fields"]:

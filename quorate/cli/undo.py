@@ -53,7 +53,9 @@ def way_back(undo: str | None) -> str:
 
 def way_back_from(undo: str | None = None) -> str:
     """The same in the middle of it, when perhaps no answer has named the undo yet."""
-    return f"`quorate undo {undo or '--list'}` takes back what was done until then"
+    if not undo:
+        return "`quorate undo --list` shows how to take back what was done until then"
+    return f"`quorate undo {undo}` takes back what was done until then"
 
 
 def way_back_for_many(args: Namespace, undo: str | None) -> str:

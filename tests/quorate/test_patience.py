@@ -52,7 +52,7 @@ async def test_the_command_for_dead_letters_does_so_too(
     argv = ["dlq", verb, "--all", "--nodes", "http://127.0.0.1:1"]
     assert await asyncio.to_thread(main, argv) == 1
     assert patience == [MANY_SECONDS]
-    assert "`quorate undo --list` takes back what was done until then" in capsys.readouterr().err
+    assert "`quorate undo --list` shows how to take back what was done" in capsys.readouterr().err
 
 
 def test_a_node_that_asks_the_leader_is_as_patient_as_its_client() -> None:

@@ -42,7 +42,10 @@ NOUN = Noun(
     look=_look,
     forget=_forget,
     refusals={
-        Rejected.UNKNOWN: ("unknown_undo", "nothing is left to undo under this number"),
+        Rejected.UNKNOWN: (
+            "unknown_undo",
+            "nothing is left to undo under this number, or it takes a key that sees more",
+        ),
         Rejected.CONFLICT: ("conflict", "another schedule has this id now: delete it first"),
     },
 )

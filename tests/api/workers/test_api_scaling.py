@@ -166,7 +166,7 @@ async def test_keda_finds_what_its_triggers_ask_for(api: Api) -> None:
     await submit(api, 600)
     text = KEDA.read_text()
     trigger = [*yaml.safe_load_all(text)][1]["spec"]["triggers"][0]["metadata"]
-    path = trigger["url"].removeprefix("http://quorate-api:8000")
+    path = trigger["url"].removeprefix("http://quorate-api.default.svc:8000")
     found = await api.get(path, **{trigger["keyParamName"]: "none"})
     for part in trigger["valueLocation"].split("."):  # as GJSON does
         found = found[int(part) if part.isdigit() else part]
