@@ -8,9 +8,10 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
+from cluster.actors.forecast import telling
 from cluster.actors.forecast.arrivals import HOUR
+from cluster.actors.forecast.crowds import KEYS_MAX
 from cluster.actors.forecast.forecasts import Question, forecast
-from cluster.actors.forecast.kinds import KEYS_MAX
 from cluster.actors.forecast.telling import Told
 from cluster.actors.forecast.usual import Usual
 from cluster.actors.forecast.workforce import Wanted
@@ -20,7 +21,7 @@ from cluster.machine.commands import (
     PutSchedule,
     SubmitJobs,
 )
-from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.machine.model import JobSpec
@@ -185,11 +186,54 @@ def test_each_customer_waits_for_its_own_places() -> None:
     keyed(state, ["ann"] * 300 + ["bob"] * 60 + ["slow"] * 90)
     (api,) = told(state).queues
     assert api.empty_ms == pytest.approx(NOW_MS + 5 * HOUR_MS, abs=0.1 * HOUR_MS)
-    # Three times as many customers as count on their own, each of whom may start a job in an hour.
+    # Far more customers than count on their own, each of whom may start a job in an hour. The slots
+    # take 45 minutes for one of each.
     state = state_of(SetLimit("key", "customer", rate=rate_of(1, HOUR_MS, 1)))
-    keyed(state, [str(n) for n in range(3 * KEYS_MAX)] * 3)
+    keyed(state, [str(n) for n in range(900)] * 3)
     (api,) = told(state).queues
-    assert api.empty_ms == pytest.approx(NOW_MS + 2.5 * HOUR_MS, abs=0.3 * HOUR_MS)
+    assert api.empty_ms == pytest.approx(NOW_MS + 2.75 * HOUR_MS, abs=0.1 * HOUR_MS)
+
+
+@pytest.fixture
+def kinds(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """How many each run of the model had, as its time grows with them."""
+    found, run = list[int](), telling.run
+
+    def counted(outlook: Any, *more: Any) -> Any:
+        found.append(len(outlook.kinds))
+        return run(outlook, *more)
+
+    monkeypatch.setattr(telling, "run", counted)
+    return found
+
+
+def test_a_thousand_customers_with_costs_share_the_rate_of_one_api(kinds: list[int]) -> None:
+    """Jobs cost 550 on average, so 200 of them start in an hour."""
+    state = state_of(
+        SetLimit("key", "customer", concurrency=1),
+        SetLimit("key", "api", "ai", rate=rate_of(110_000, HOUR_MS, 1_100)),
+    )
+    keys = [(JobKey("api", "ai", 50 + n), JobKey("customer", str(n))) for n in range(1_000)]
+    tell(state, jobs("api", 1_000), KeyJobs([*map(KeySet, keys)], [*range(1, 1_001)]))
+    (api,) = told(state).queues
+    assert api.empty_ms == pytest.approx(NOW_MS + 5 * HOUR_MS, abs=0.3 * HOUR_MS)
+    assert max(kinds) <= KEYS_MAX + 1
+
+
+def test_a_small_customer_who_is_paused_does_not_go_with_the_others() -> None:
+    state = state_of(SetLimit("key", "customer", concurrency=1))
+    tell(state, SetLimit("key", "customer", "unpaid", paused=True))
+    keyed(state, [*map(str, range(3 * KEYS_MAX))] * 2 + ["unpaid"])
+    (api,) = told(state).queues
+    assert (api.empty_ms, api.held_by) == (None, "key_limit")
+
+
+def test_a_lock_for_each_order_holds_up_no_other(kinds: list[int]) -> None:
+    spec = JobSpec("send", "mail")
+    orders = [LinkedGroup(spec, [b"1"] * 2, locks=(f"order{n}",)) for n in range(600)]
+    (mail,) = told(state_of(SubmitLinked(orders))).queues
+    assert mail.empty_ms == pytest.approx(NOW_MS + HOUR_MS, abs=0.1 * HOUR_MS)
+    assert max(kinds) <= KEYS_MAX + 1
 
 
 def test_new_jobs_have_the_keys_of_those_that_wait() -> None:

@@ -5,28 +5,21 @@ What may start is asked of the gates and limits that the dispatcher asks, too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.forecast.crowds import PLAIN, Apart, Crowds, lock
 from cluster.actors.forecast.usual import SAMPLES, Habit, Usual
 from cluster.actors.forecast.workforce import Workforce
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks
 from cluster.machine.limits.table import MS_NS, Subject
-from cluster.machine.limits.table import Limit as KeyLimit
 from cluster.machine.model import PRIORITY_DEFAULT
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants
 from cluster.policy.dispatch import Facts, shut
 from cluster.policy.forecast import ENDLESS, Kind, Limit, Share
 
 ASSUMED_MS = 10_000.0  # of a task that has never ended
-KEYS_MAX = 300  # sets of keys that count on their own
-OTHERS = "\0others"  # as the value of a key: all that count together
-
-# What sets a job apart from others of its queue and task: its keys, wants and locks.
-Apart = tuple[Asks, Wants | None, tuple[str, ...]]
-PLAIN: Apart = ((), None, ())
 
 
 class Kinds:
@@ -39,9 +32,7 @@ class Kinds:
         self._takes_turns = self._room.has_weights or bool(self._room.tenants)
         self._known: dict[tuple[str, str, float, Apart], int] = {}
         self._subjects: dict[Subject, int] = {}
-        # By key, of the values that count together: places, starts a ms, and starts at once.
-        self._others: dict[str, tuple[float, float, float]] = {}
-        self._joined: dict[Asks, Asks] = {}
+        self._crowds = Crowds(state, {})
         self._turns: dict[tuple[str, str], int] = {}
         self._priorities: dict[tuple[str, str], int] = {}
         self.all: list[Kind] = []
@@ -70,7 +61,7 @@ class Kinds:
 
     def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
         tables, force = self._state.tables, self._force
-        asks, wants, locks = self._joined.get(apart[0], apart[0]), *apart[1:]
+        asks, wants, locks = apart
         habit = self._usual.habit(queue, task)
         if not habit.runs_ms:
             self.unknown.setdefault(queue, set()).add(task)
@@ -80,19 +71,19 @@ class Kinds:
         pools = force.takers(queue, task, wants)
         is_paused = tables.controls.pauses(queue, task)
         gate = next(shut(Facts(*is_paused, is_offered=bool(pools))), "")
-        own = [each for each in asks if each[0].value != OTHERS]
+        own = [each for each in asks if each[0] not in self._crowds.rooms]
         limits = [
             (self._limit(each), each.cost)
             for each in (*demands(tables, (queue, task)), *key_demands(tables, tuple(own)))
         ]
         for subject, cost in asks:
-            if subject.value == OTHERS:
-                limits.append((self._together(subject), cost))
+            if subject in self._crowds.rooms:
+                limits.append((self._together(subject, "key_limit"), cost))
         if wants is not None and wants.resources:
             places = sum(force.crews[pool].places(wants) for pool in pools)
             limits.append((self._add(Limit("resources", places)), 0))
         for name in dict.fromkeys(locks):
-            limits.append((self._lock(name), 0))
+            limits.append((self._together(lock(name), "lock"), 0))
         tenant, share = self._whose_turn(queue)
         return Kind(
             queue, task, priority, habit.runs_ms, tuple(pools), tuple(limits), gate, tenant, share,
@@ -120,14 +111,6 @@ class Kinds:
             )
         return self._subjects[subject]
 
-    def _lock(self, name: str) -> int:
-        subject = Subject("key", "\0lock", name)
-        if subject not in self._subjects:
-            lock = self._state.tables.locks.by_name.get(name)
-            size = lock.size if lock is not None else 1
-            self._subjects[subject] = self._add(Limit("lock", size))
-        return self._subjects[subject]
-
     def _whose_turn(self, queue: str) -> tuple[int, int]:
         if not self._takes_turns:
             return -1, -1
@@ -151,35 +134,15 @@ class Kinds:
             return asks
         return tuple(each for each in asks if tables.limits.of_key(each[0]) is not None)
 
-    def join(self, asked: Iterable[Asks]) -> None:
-        """Customers in their thousands are limited alike: those behind the first KEYS_MAX share the
-        places that they have together."""
-        subjects: set[Subject] = set()
-        for asks in asked:
-            self._joined[asks] = tuple(
-                (subject._replace(value=OTHERS), cost) for subject, cost in asks
-            )
-            subjects.update(subject for subject, _ in asks)
-        for subject in subjects:
-            limit = self._state.tables.limits.of_key(subject)
-            before = self._others.get(subject.name, (0.0, 0.0, 0.0))
-            more = _room(limit) if limit is not None else (ENDLESS, ENDLESS, ENDLESS)
-            self._others[subject.name] = (
-                before[0] + more[0], before[1] + more[1], before[2] + more[2]
-            )  # fmt: skip
+    def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
+        """What so many jobs of each count as, if not as themselves. Before their kinds are made."""
+        self._crowds = Crowds(self._state, jobs)
+        return self._crowds.joined
 
-    def _together(self, subject: Subject) -> int:
+    def _together(self, subject: Subject, gate: str) -> int:
+        """Of a crowd or a lock."""
         if subject not in self._subjects:
-            places, starts, at_once = self._others.get(subject.name, (ENDLESS, ENDLESS, ENDLESS))
+            places, starts, at_once = self._crowds.room_of(subject)
             tolerance_ms = at_once / starts if starts < ENDLESS else 0.0
-            limit = Limit("key_limit", places, 1 / starts, tolerance_ms)
-            self._subjects[subject] = self._add(limit)
+            self._subjects[subject] = self._add(Limit(gate, places, 1 / starts, tolerance_ms))
         return self._subjects[subject]
-
-
-def _room(limit: KeyLimit) -> tuple[float, float, float]:
-    """Places, starts a ms, and starts at once."""
-    places, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
-    if not rate.count:
-        return places, ENDLESS, ENDLESS
-    return places, MS_NS / rate.interval_ns, rate.tolerance_ns / rate.interval_ns

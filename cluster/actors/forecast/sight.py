@@ -13,14 +13,15 @@ from itertools import pairwise
 from msgspec import Struct
 
 from cluster.actors.forecast.arrivals import HOUR, STEP_MS, Lane
-from cluster.actors.forecast.kinds import KEYS_MAX, PLAIN, Apart, Kinds
+from cluster.actors.forecast.crowds import PLAIN, Apart
+from cluster.actors.forecast.kinds import Kinds
 from cluster.actors.forecast.left_out import leaves_out
 from cluster.actors.forecast.mix import Mix
 from cluster.actors.forecast.parts import Named, Parts
 from cluster.actors.forecast.usual import Usual
 from cluster.actors.forecast.workforce import Workforce
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import Asks, KeyRow
+from cluster.machine.jobs.keys.table import KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Block, Job, SpecRow
 from cluster.policy.forecast import Lot, Outlook, Running
@@ -174,14 +175,20 @@ class _Reader:
         moment = int((due_ms - self._now_ms) // self._moment_ms or due_ms > self._now_ms)
         self._waiting[id(spec), apart, part, moment] += jobs
 
+    def _join(self) -> None:
+        """Those that count as a crowd are alike from here on."""
+        asked = Counter(apart for _, apart in self._running)
+        for (_, apart, _, _), jobs in self._waiting.items():
+            asked[apart] += jobs
+        if joined := self.kinds.join(asked):
+            waiting, self._waiting = self._waiting, Counter()
+            for (spec_id, apart, part, moment), jobs in waiting.items():
+                self._waiting[spec_id, joined[apart], part, moment] += jobs
+            self._running = [(job, joined[apart]) for job, apart in self._running]
+
     def count(self) -> list[Running]:
         """Everything that was read, by kinds."""
-        asked: Counter[Asks] = Counter()
-        for (_, apart, _, _), jobs in self._waiting.items():
-            if apart[0]:
-                asked[apart[0]] += jobs
-        if len(asked) > KEYS_MAX:
-            self.kinds.join([asks for asks, _ in asked.most_common()[KEYS_MAX:]])
+        self._join()
         for (spec_id, apart, part, moment), jobs in self._waiting.items():
             spec = self._specs[spec_id]
             kind = self.kinds.of(*spec.lane, spec.spec.priority, apart)

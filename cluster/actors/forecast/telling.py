@@ -80,8 +80,8 @@ Fits = Callable[[Answer], bool]
 def tell(sight: Sight, now_ms: int) -> Told:
     """Runs the outlook, and puts the answer in words that need nothing else."""
     outlook = sight.outlook
-    answer = run(outlook)
-    more, doubts = _More(outlook, answer), Doubts(sight)
+    more, doubts = _More(outlook), Doubts(sight)
+    answer = more.answer
     queues = [
         _queue(sight, name, course, now_ms, more, doubts)
         for name, course in sorted(answer.queues.items())
@@ -184,17 +184,19 @@ def _run(
 
 class _More:
     """Searches for the fewest slots that would be enough. Answers are kept: the next question may
-    be answered by the same ones."""
+    be answered by the same ones. `answer` is that without more; where it takes long, nothing is
+    searched."""
 
-    def __init__(self, outlook: Outlook, answer: Answer) -> None:
-        self._outlook, self._answer = outlook, answer
+    def __init__(self, outlook: Outlook) -> None:
+        self._outlook = outlook
         self._known: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
         self._end_s = time.thread_time() + SEARCH_S
         self._late_s = time.monotonic() + PATIENCE_S
+        self.answer = run(outlook)
 
     def _with(self, pool: int, slots: int) -> Answer | None:
         if not slots:
-            return self._answer
+            return self.answer
         known = self._known[pool]
         if slots not in known:
             if time.thread_time() > self._end_s or time.monotonic() > self._late_s:

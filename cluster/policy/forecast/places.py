@@ -16,7 +16,7 @@ class Places:
     """Slots of a pool, or places under a limit. `changes` says how many more are free in a step."""
 
     __slots__ = (
-        "begun", "changes", "free", "gate", "interval", "next_start", "pace", "tolerance"
+        "begun", "changes", "free", "gate", "interval", "next_start", "pace", "paces", "tolerance"
     )  # fmt: skip
 
     def __init__(self, places: float, steps: int) -> None:
@@ -27,6 +27,7 @@ class Places:
         # By priority and kind, how many jobs began in this step, and do in a usual one.
         self.begun: Counter[tuple[float, int]] = Counter()
         self.pace: dict[tuple[float, int], float] = {}  # empty while some slots are free
+        self.paces: dict[float, float] = {}  # its sums by priority: there may be hundreds of kinds
 
     @classmethod
     def of(cls, limit: Limit, steps: int, step_ms: float) -> Places:
@@ -55,21 +56,23 @@ class Places:
 
     def count(self) -> None:
         """A step is over. What began in it tells how often a slot is free while all are taken."""
+        self.paces = {}
         if self.free > TINY:
             self.pace = {}
         else:
             for line in self.pace.keys() | self.begun.keys():
                 jobs = self.begun[line]
                 before = self.pace.get(line, jobs)
-                self.pace[line] = before + (jobs - before) * NEWS_PART
+                pace = self.pace[line] = before + (jobs - before) * NEWS_PART
+                self.paces[line[0]] = self.paces.get(line[0], 0.0) + pace
         self.begun.clear()
 
     def wait(self, line: tuple[float, int]) -> float:
         """How long a job waits for a slot, on average, if the next one is its own but for those
         that are more urgent. Slots of its own kind are taken again before its rate opens."""
-        pace = sum(jobs for each, jobs in self.pace.items() if each != line)
-        if not pace:
+        pace = sum(self.paces.values()) - self.pace.get(line, 0.0)
+        if pace <= 0:
             return 0.0
-        urgent = sum(jobs for each, jobs in self.pace.items() if each[0] < line[0])
+        urgent = sum(jobs for priority, jobs in self.paces.items() if priority < line[0])
         others: float = (1 - min(urgent / pace, URGENT_MAX)) ** URGENT_POWER
         return 1 / (pace * others)

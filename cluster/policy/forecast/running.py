@@ -19,7 +19,7 @@ from .outlook import ENDLESS, Kind, Outlook, Part, Running
 from .places import TINY, Places
 
 STEPS_MAX, STEPS_MIN = 1_440, 240
-LOOKS_MAX = 1_000_000  # at the first jobs of kinds
+LOOKS_MAX = 250_000  # at the first jobs of kinds, which is a second or two
 SAMPLES = 96  # of what waits
 TURN_PART = 8  # of the free slots, for whoever takes turns
 

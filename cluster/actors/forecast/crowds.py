@@ -1,0 +1,100 @@
+"""Customers and locks in their thousands count as a few: each step looks at every kind.
+
+Those with the most jobs stay themselves, as they decide when a queue is empty. Of the others, all
+that are limited alike share what they have together.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from cluster.machine.jobs.keys.table import Asks
+from cluster.machine.limits.table import MS_NS, Limit, Subject
+from cluster.machine.state import State
+from cluster.machine.workers.placement import Wants
+from cluster.policy.forecast import ENDLESS
+
+KEYS_MAX = 50  # values of keys, and locks, that count on their own
+COSTS_APART = 5  # from this one on costs count by their mean
+LOCK = "\0lock"  # as the name of a key
+
+# What sets a job apart from others of its queue and task: its keys, wants and locks.
+Apart = tuple[Asks, Wants | None, tuple[str, ...]]
+PLAIN: Apart = ((), None, ())
+
+
+class Room(NamedTuple):
+    """What a limit leaves."""
+
+    places: float = ENDLESS
+    starts_per_ms: float = ENDLESS
+    starts_at_once: float = ENDLESS
+
+
+class Crowds:
+    """`joined`: what jobs count as, if not as themselves. `rooms` has each crowd, which stands
+    where the value of a key or a lock would."""
+
+    def __init__(self, state: State, jobs: Mapping[Apart, int]) -> None:
+        self._tables = state.tables
+        self.rooms: dict[Subject, Room] = {}
+        self.joined: dict[Apart, Apart] = {}
+        if len(jobs) > KEYS_MAX:
+            self._join(jobs, self._gather(jobs))
+
+    def _gather(self, jobs: Mapping[Apart, int]) -> dict[Subject, Subject]:
+        """The crowd of each who is in one."""
+        asked = Counter[Subject]()
+        for (asks, _, locks), count in jobs.items():
+            for subject, _ in asks:
+                asked[subject] += count
+            for name in locks:
+                asked[lock(name)] += count
+        alike = defaultdict[tuple[str, Room], list[Subject]](list)
+        for subject, _ in asked.most_common()[KEYS_MAX:]:
+            alike[subject.name, self.room_of(subject)].append(subject)
+        found: dict[Subject, Subject] = {}
+        for number, ((name, room), members) in enumerate(alike.items()):
+            crowd = Subject("key", name, f"\0{number}")
+            self.rooms[crowd] = Room(*(each * len(members) for each in room))
+            found.update(dict.fromkeys(members, crowd))
+        return found
+
+    def _join(self, jobs: Mapping[Apart, int], crowds: Mapping[Subject, Subject]) -> None:
+        alike = defaultdict[Apart, list[Apart]](list)
+        for apart in jobs:
+            asks, wants, locks = apart
+            asks = tuple([(crowds.get(each, each), min(cost, COSTS_APART)) for each, cost in asks])
+            locks = tuple([crowds.get(each, each).value for each in map(lock, locks)])
+            alike[asks, wants, locks].append(apart)
+        for (asks, wants, locks), members in alike.items():
+            count = sum(map(jobs.__getitem__, members))
+            mean = [
+                (subject, round(sum(each[0][at][1] * jobs[each] for each in members) / count))
+                for at, (subject, _) in enumerate(asks)
+            ]
+            self.joined.update(dict.fromkeys(members, (tuple(mean), wants, locks)))
+
+    def room_of(self, subject: Subject) -> Room:
+        """Of a crowd, the value of a key, or a lock."""
+        if subject in self.rooms:
+            return self.rooms[subject]
+        if subject.name != LOCK:
+            return _room(self._tables.limits.of_key(subject))
+        row = self._tables.locks.by_name.get(subject.value)
+        return Room(row.size if row is not None else 1)
+
+
+def lock(name: str) -> Subject:
+    return Subject("key", LOCK, name)
+
+
+def _room(limit: Limit | None) -> Room:
+    if limit is None:
+        return Room()
+    places, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
+    if not rate.count:
+        return Room(places)
+    return Room(places, MS_NS / rate.interval_ns, rate.tolerance_ns / rate.interval_ns)
