@@ -9,6 +9,8 @@ from .base import Resource
 
 __all__ = ["ForecastAnswer", "ForecastPool", "Forecasts", "QueueForecast", "RunForecast"]
 
+ANSWER_SECONDS = 30.0  # a busy node takes up to 20 for a forecast, and then says so
+
 
 class Forecasts(Resource[ForecastAnswer]):
     """What the cluster expects of the next hours."""
@@ -33,4 +35,6 @@ class Forecasts(Resource[ForecastAnswer]):
             "without": list(without),
             "limit": limit,
         }
-        return await self._ask(ForecastAnswer, "GET", "/v1/forecast", params=asked)
+        return await self._ask(
+            ForecastAnswer, "GET", "/v1/forecast", params=asked, answer_seconds=ANSWER_SECONDS
+        )

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.forecast.forecasts import TIME_S
 from cluster.api.table import TABLE
 from quorate.cli import main
 from quorate.client import Client
@@ -53,6 +54,13 @@ async def test_the_command_for_dead_letters_does_so_too(
     assert await asyncio.to_thread(main, argv) == 1
     assert patience == [MANY_SECONDS]
     assert "`quorate undo --list` shows how to take back what was done" in capsys.readouterr().err
+
+
+async def test_a_forecast_is_waited_for_as_long_as_a_node_takes(patience: list[float]) -> None:
+    async with Client("http://127.0.0.1:1") as client:
+        with pytest.raises(Unavailable):
+            await client.forecasts.get()
+    assert patience[0] > TIME_S
 
 
 def test_a_node_that_asks_the_leader_is_as_patient_as_its_client() -> None:
