@@ -8,6 +8,7 @@ hundredths of a second in `stat` are too coarse for a short run. Only for childr
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -55,10 +56,11 @@ NOTHING = Usage(0.0, 0.0, 0.0, 0, 0.0)
 def usage_of(pid: int) -> Usage:
     """What a process has used until now; a thread that has ended is forgotten."""
     process = Path(f"/proc/{pid}")
-    by_thread = {
-        int(task.name): [int(ns) / NS_PER_S for ns in (task / "schedstat").read_text().split()[:2]]
-        for task in (process / "task").iterdir()
-    }
+    by_thread: dict[int, list[float]] = {}
+    for task in (process / "task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended just now
+            times_ns = (task / "schedstat").read_text().split()[:2]
+            by_thread[int(task.name)] = [int(ns) / NS_PER_S for ns in times_ns]
     loop_cpu_s, loop_waited_s = by_thread.pop(pid, (0.0, 0.0))
     threads_cpu_s = sum(cpu_s for cpu_s, _ in by_thread.values())
     written_bytes = _written_bytes(process)
