@@ -156,7 +156,14 @@ class RaftState:
 
     async def whole(self) -> None:
         """Wait until no entry is booked in part."""
-        await self._whole.wait()
+        while not self._whole.is_set():  # the next one may have begun before this one's turn came
+            await self._whole.wait()
+
+    async def before_fork(self) -> None:
+        """The child gets a whole state. A fork takes as long as a slice of the log, and every page
+        that is written after it costs a copy: so the log goes on in the loop's next turn."""
+        await self.whole()
+        self.consensus.wake()
 
     def _apply(self, entry: bytes, index: int) -> Steps[object]:
         try:
@@ -407,41 +414,3 @@ class RaftState:
             return await self.consensus.transfer_leadership(target, timeout_ms)
         finally:
             self.hands_over = False
-
-    def status(self) -> dict[str, Any]:
-        consensus = self.consensus
-        own = {
-            "id": self.node_id,
-            "http": self.own_url,
-            "role": consensus.role.name.lower(),
-            "connected": True,
-            "match_index": consensus.applied_index,
-            "last_contact_ms": 0,
-            "standing": consensus.status().get("standing", "voter"),
-        }
-        others = [
-            {
-                "id": peer.id,
-                "http": api_url(peer.meta) or None,
-                "role": "leader" if peer.id == self.leader_id else "follower",
-                "connected": peer.connected,
-                "match_index": peer.match_index if self.is_leader else None,
-                "last_contact_ms": peer.last_contact_ms,
-                "standing": peer.standing,
-            }
-            for peer in consensus.peers()
-        ]
-        return {
-            **consensus.status(),
-            "node_id": self.node_id,
-            "role": own["role"],
-            "term": consensus.term,
-            "epoch": self.state.epoch,
-            "leader_id": self.leader_id,
-            "leader_http": self.leader_http,
-            "is_leader_ready": self.is_leader,
-            "applied_index": self.applied_index,
-            "commit_index": consensus.commit_index,
-            "digest": f"{self.state.digest:08x}",
-            "members": [own, *others],
-        }

@@ -98,7 +98,7 @@ class Consensus:
             split_address(address)
         check_settings(config)
         key = await self._host.offload(lambda: cluster_key(config.cluster_secret))
-        self._mesh = self._host.open_network(config, key, self._counters, self._wake)
+        self._mesh = self._host.open_network(config, key, self._counters, self.wake)
         storage = self._host.storage
         self._folder = DataFolder(storage, config.data_dir, config.node_id)
         self._mesh.bind()
@@ -161,7 +161,7 @@ class Consensus:
             journal=journal,
             network=self._mesh,
             counters=self._counters,
-            wake=self._wake,
+            wake=self.wake,
             on_role=self._tell_role,
             applied=applied,
             members=members,
@@ -336,7 +336,7 @@ class Consensus:
         core = self._running
         if core is None:
             raise TransferError("this node is not running")
-        return await transfer_leadership(core, self._wake, target, timeout_ms)
+        return await transfer_leadership(core, self.wake, target, timeout_ms)
 
     async def add_member(
         self, node_id: str, timeout_ms: int, standing: Standing = "joining"
@@ -349,7 +349,7 @@ class Consensus:
         split_address(node_id)
         core = self._leading()
         add = functools.partial(core.membership.add, node_id, standing)
-        return await change_members(core, self._wake, add, timeout_ms)
+        return await change_members(core, self.wake, add, timeout_ms)
 
     async def remove_member(self, node_id: str, timeout_ms: int) -> MemberList:
         """Takes a node out, for good: its data folder is never let in again.
@@ -358,7 +358,7 @@ class Consensus:
         """
         core = self._leading()
         remove = functools.partial(core.membership.remove, node_id)
-        return await change_members(core, self._wake, remove, timeout_ms)
+        return await change_members(core, self.wake, remove, timeout_ms)
 
     def _leading(self) -> Core:
         if self._running is None:
@@ -396,7 +396,8 @@ class Consensus:
     def _running(self) -> Core | None:
         return None if self._stopped else self._core
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Runs in the next turn of the loop; what arrives until then waits for that."""
         if not self._is_scheduled and self._loop is not None:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
@@ -415,16 +416,15 @@ class Consensus:
     def _tick(self) -> None:
         if (core := self._running) is None:
             return
-        self._wake()
+        self.wake()
         if self._snapshotter is not None:
             self._snapshotter.consider()
         if heir := core.space.successor() or core.doubts.successor():
-            self._keep(asyncio.ensure_future(give_way(core, self._wake, heir)))
+            self._keep(asyncio.ensure_future(give_way(core, self.wake, heir)))
 
     def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
-        counters = self._counters
-        counters.fsync.add(seconds)
-        counters.fsyncs, counters.journal_bytes_written = fsyncs, written
+        self._counters.fsync.add(seconds)
+        self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
         if self._core is not None and not self._stopped:
             self._core.on_durable(batch)
 

@@ -185,7 +185,7 @@ class Core:
             self.journal.kick()
             self.applier.apply(engine.commit_index)
         if engine.applied_index < engine.commit_index:
-            self._run_soon()
+            self.run_soon()
 
     def _do(self, work: Callable[..., None], *arguments: object) -> None:
         if self.halted:
@@ -231,7 +231,7 @@ class Core:
         is_busy = has_more or queued or self.space.is_out or self.reads.is_busy
         self._is_quiet = is_settled and not is_busy
 
-    def _run_soon(self) -> None:
+    def run_soon(self) -> None:
         self._is_quiet = False
         self._wake()
 
@@ -248,7 +248,7 @@ class Core:
         self.disk_watch.moved_at = now()
         self.send_queue.release()
         if self.engine.is_leader and not self._will_tick and self._waited_for_disk():
-            self._run_soon()
+            self.run_soon()
 
     def _waited_for_disk(self) -> bool:
         """Whether anything can go on in a leader now that its disk has written. Mostly the disks of
@@ -283,11 +283,11 @@ class Core:
         if is_first and refusal is None:
             self._do(self._take_in)
         if not is_first or self.proposals.needs_run:
-            self._run_soon()
+            self.run_soon()
 
     def read_index(self, callback: ReadCallback, timeout_ms: int) -> None:
         self.reads.submit(callback, timeout_ms)
-        self._run_soon()
+        self.run_soon()
 
     # State ---------------------------------------------------------------------------------
 
@@ -404,7 +404,7 @@ class Core:
             self.events.installer.on_arrived(peer, arrived)
         except Exception as error:
             self.fail(f"a received snapshot cannot be installed: {error!r}")
-        self._run_soon()
+        self.run_soon()
 
     def enable_snapshots(self, store: SnapshotStore, installer: Installer) -> None:
         self.replicator.snapshots = store

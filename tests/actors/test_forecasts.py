@@ -40,7 +40,7 @@ class Node:
 
         monkeypatch.setattr(os, "fork", noted)
 
-    async def whole(self) -> None:
+    async def before_fork(self) -> None:
         """No entry is booked in part."""
 
     async def search(self, look: Callable[..., object]) -> Past:

@@ -153,7 +153,7 @@ class Forecasts:
         clock = asyncio.get_running_loop().time
         begun_s = clock()
         past = await history.search(partial(read_past, now_ms=raft.now_ms))
-        await raft.whole()
+        await raft.before_fork()
         told = await _in_child(raft.state, past, raft.now_ms, question)
         while len(self._made) >= KEPT_MAX:
             del self._made[next(iter(self._made))]

@@ -32,7 +32,7 @@ async def used_files(
 ) -> set[str]:
     """Those of `files`, 32 hex digits each, that the state refers to. `opened` decrypts what is in
     envelopes. Raises LookFailedError."""
-    await raft.whole()
+    await raft.before_fork()
     reader, writer = os.pipe()
     try:
         parent = os.getpid()

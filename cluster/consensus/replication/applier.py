@@ -70,7 +70,8 @@ class Applier:
         index = engine.applied_index
         if index >= commit:
             return
-        limit = now() + SLICE_S
+        # Whoever waits for the end of an entry that was begun has his turn before the next one.
+        limit, is_resumed = now() + SLICE_S, self._begun is not None
         while index < commit:
             command, index, term = self._journal.entry_at(index + 1)
             if self._begun is None:
@@ -85,7 +86,7 @@ class Applier:
                 self._begun = None
                 engine.applied_index = index
                 self._proposals.applied(index, term, done.value)
-            if now() > limit and self._in_slices:
+            if (is_resumed or now() > limit) and self._in_slices:
                 return
 
     def _steps(self, command: bytes, index: int) -> Steps:

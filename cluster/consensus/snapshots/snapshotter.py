@@ -169,6 +169,7 @@ class Snapshotter:
     async def _encode(self, path: Path, work: AsideWork) -> None:
         """Begins at once, before the state can move on, and waits as long as the file grows."""
         watch = asyncio.create_task(self._watch(path))
+        self._core.run_soon()  # and not in this turn of the loop, of which a fork takes enough
         try:
             await self._aside.run(work)
         except SnapshotError as error:

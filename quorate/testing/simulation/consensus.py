@@ -95,6 +95,9 @@ class SimConsensus:
             self._expiry.cancel()
         self._ledger.died(self)
 
+    def wake(self) -> None:
+        """Nothing takes time here, so nothing has to make way."""
+
     def _later(self, delay_s: float, work: Callable[..., None], *arguments: object) -> None:
         self._ledger.loop.call_later(delay_s, work, *arguments, context=self.context)
 

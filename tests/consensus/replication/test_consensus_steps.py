@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Generator
 from pathlib import Path
 
@@ -55,6 +56,27 @@ def test_others_run_while_an_entry_is_booked(
     assert world.machine.entries == [b"x"]
 
 
+def test_who_waits_for_an_entry_has_a_turn_before_the_next(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Else a backlog of long entries would never show him a whole state."""
+    world = World(monkeypatch, tmp_path, peers=(), machine=SlowMachine())
+    world.run()
+    world.pass_time(0.1)
+    for entry in (b"x", b"y"):
+        world.core.propose(entry, lambda outcome, result: None)
+    while not world.core.applier.is_midway:
+        world.core.run()
+        world.finish_disk()
+    world.finish_disk()
+    assert world.core.appliable() == world.engine.applied_index + 2
+    monkeypatch.setattr(applier, "SLICE_S", 60.0)
+    world.core.applier.apply(world.core.appliable())
+    assert world.machine.entries == [b"x"]
+    world.run()
+    assert world.machine.entries == [b"x", b"y"]
+
+
 def test_a_node_that_ends_gives_up_the_entry(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -91,3 +113,21 @@ async def test_a_snapshot_waits_for_the_whole_entry(tmp_path: Path) -> None:
         assert again.machine.restored == 1
         await cluster.leader()
         assert again.machine.entries == [b"first", b"second"]
+
+
+async def test_a_fork_and_an_entry_do_not_share_a_turn(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async with running(tmp_path, 1, **SMALL) as cluster:
+        consensus, fork, runs = (await cluster.leader()).consensus, os.fork, list[int]()
+
+        def fork_while_something_arrives() -> int:
+            before = consensus._counters.runs
+            consensus._arrived()
+            runs.append(consensus._counters.runs - before)
+            return fork()
+
+        await cluster.commit(b"first")
+        monkeypatch.setattr(os, "fork", fork_while_something_arrives)
+        await consensus.snapshot_now()
+        assert runs == [0]

@@ -1,0 +1,33 @@
+"""Who looks through the whole state never sees it while an entry is booked in part."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any, cast
+
+from cluster.clock import SystemClock
+from cluster.consensus import ConsensusConfig
+from cluster.machine.base.steps import at_once
+from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
+from cluster.machine.model import JobSpec
+from cluster.raft_state import RaftState
+
+UNLIKE = SubmitJobs([JobGroup(JobSpec("ab"[n % 2]), [b"{}"]) for n in range(2_000)])
+LONG = encode_batch(Batch(1, 1_000, [UNLIKE]))
+
+
+async def test_the_next_entry_may_begin_before_a_waiter_has_his_turn() -> None:
+    """Stored payloads are deleted if such a look finds no job that has them."""
+    config = ConsensusConfig("a:1", "a:1", (), Path("/nowhere"))
+    raft = RaftState(config, SystemClock(), "a", cast(Any, lambda *_: None))
+    first, second = raft.apply_in_steps(LONG, 2), raft.apply_in_steps(LONG, 3)
+    next(first)
+    waiter = asyncio.create_task(raft.whole())
+    await asyncio.sleep(0)
+    at_once(first)
+    next(second)
+    await asyncio.sleep(0)
+    assert not waiter.done()
+    at_once(second)
+    await waiter
