@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from itertools import groupby, pairwise
 from operator import sub
 from typing import TYPE_CHECKING, NamedTuple
@@ -74,9 +75,10 @@ def return_blocks(state: State, former: Former, effects: Effects) -> list[int]:
             block = _add(state, part, lengths[start:end], effects)
             _tell_undone(block, part, former.letters.finished_ms[0], effects)
     ids = sorted(former.letters.jobs.ids) if runs else []
+    table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)  # many share theirs
     for job_id in filter(former.needs.__contains__, ids):
         if (keys := former.needs[job_id].keys) is not None:
-            state.tables.job_keys.put(job_id, keys)
+            table.give(job_id, row_of(keys))
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
     return ids

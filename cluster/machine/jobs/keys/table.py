@@ -268,7 +268,9 @@ class JobKeys:
         return row
 
     def put(self, job_id: int, keys: KeySet) -> None:
-        row = self.row_of(keys)
+        self.give(job_id, self.row_of(keys))
+
+    def give(self, job_id: int, row: KeyRow) -> None:
         row.jobs += 1
         self.jobs[job_id] = row
 
