@@ -5,9 +5,16 @@ runs others as fast as they come (row P2). Each command has its turns, between s
 loop is held for as long as the CPU time of its thread says, so that a busy machine accuses nobody.
 
 On a shared host the speed of the cores changes by a third from minute to minute, and jobs per
-second with it. But the worker does the same for each job whatever the command, so its part of the
-CPU time of nodes, worker and submitter falls as P2 would on cores of a steady speed: that is what
-is judged. It leaves out the command's own process and the children that write snapshots.
+second with it. So two other measures are judged, which both leave out the command's own process
+and the children of nodes:
+
+* What the command costs the nodes, told exactly by giving it once more when the load has ended,
+  against the CPU time that nodes, worker and submitter use in its turn.
+* The worker's part of that CPU time, which falls as P2 would on cores of a steady speed. It also
+  shows what a command makes dearer for others, but scatters by some percent from round to round.
+
+Commands that compute for minutes belong on another machine; here they take a core from the nodes.
+So they have the first measure only, and what nodes notice of them is a row of its own.
 Ends with 1 if an answer was wrong or a limit was passed.
 """
 
@@ -17,6 +24,7 @@ import argparse
 import asyncio
 import contextlib
 import json
+import math
 import os
 import statistics
 import sys
@@ -24,6 +32,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,7 +42,7 @@ from bench import machine
 from bench.beside_commands import MASS, Command, Commands, children_cpu_s, waiting
 from bench.flow import SLOTS, Load, Posting
 from bench.harness import QUIET, post_batch, replicas_equal
-from bench.usage import usage_of
+from bench.usage import NOTHING, Usage, usage_of
 from chaos.live.processes import ROOT, LocalCluster
 
 PROGRAM = ROOT / "bench" / "watched_node.py"
@@ -43,8 +52,11 @@ WATCH_S = 0.05
 ENDLESS = 1 << 60
 SETTLE_S = 20.0  # until the history is summed up and snapshots come as they will later
 ALIKE_S = 30.0  # as long as a command took, but no longer, is what follows it
+COMMAND_S_MAX = 600.0
 HELD_MS_MAX = 50.0
 LEAST_SHARE = 0.97  # of the jobs per CPU second that there are without the command
+QUIET_S = 4.0  # until nodes have done what a command has left them
+RESTS = 5  # so often that, after the load
 
 
 class Held(NamedTuple):
@@ -78,11 +90,20 @@ class Turn(NamedTuple):
         return self.worker_s / self.cpu_s
 
 
+class Cost(NamedTuple):
+    """CPU time of all nodes, and of their children, beyond that of nodes that are asked nothing."""
+
+    nodes_s: float = 0.0
+    children_s: float = 0.0
+
+
 class Row:
     """One command, in all rounds: its turns, and those before and after each."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, is_long: bool = False) -> None:
         self.name = name
+        self.is_long = is_long
+        self.cost = Cost()
         self.turns: list[Turn] = []
         self.around: list[tuple[Turn, Turn]] = []
         self.is_right = True
@@ -99,11 +120,19 @@ class Row:
     def share(self, rate: Callable[[Turn], float]) -> float:
         return statistics.mean(self.shares(rate))
 
-    def _told(self, rate: Callable[[Turn], float]) -> str:
-        """With the standard error, where there are rounds to tell it from."""
+    def _error(self, rate: Callable[[Turn], float]) -> float:
+        """The standard error, where there are rounds to tell it from."""
         shares = self.shares(rate)
-        error = f" ± {statistics.stdev(shares) / len(shares) ** 0.5:.1%}" if shares[1:] else ""
-        return f"{self.share(rate):.1%}{error}"
+        return statistics.stdev(shares) / math.sqrt(len(shares)) if shares[1:] else 0.0
+
+    def _told(self, rate: Callable[[Turn], float]) -> str:
+        error = self._error(rate)
+        return f"{self.share(rate):.1%}" + (f" ± {error:.1%}" if error else "")
+
+    @property
+    def taken(self) -> float:
+        """What the nodes spend on the command, of all CPU time in one of its turns."""
+        return self.cost.nodes_s / statistics.median(turn.cpu_s for turn in self.turns)
 
     @property
     def held(self) -> Held:
@@ -113,7 +142,9 @@ class Row:
     def holds(self) -> bool:
         if not self.turns:
             return False
-        is_cheap = self.share(lambda turn: turn.steady) >= LEAST_SHARE
+        steady = attrgetter("steady")
+        may_be_left = self.share(steady) + 2 * self._error(steady)
+        is_cheap = self.taken <= 1 - LEAST_SHARE and (self.is_long or may_be_left >= LEAST_SHARE)
         return self.is_right and is_cheap and self.held.ms <= HELD_MS_MAX
 
     def line(self) -> str:
@@ -126,14 +157,18 @@ class Row:
         return (
             f"| {self.name} | {'yes' if self.is_right else 'NO'} | {took_s:.1f} s "
             f"| {held.ms:.0f} ms{where} | {held.late_ms:.0f} ms "
-            f"| {asker_s:.1f} s | {self._told(lambda turn: turn.steady)} "
+            f"| {asker_s:.1f} s | {self.cost.children_s:.1f} s "
+            f"| {self.cost.nodes_s:.2f} s, {self.taken:.1%} "
+            f"| {self._told(lambda turn: turn.steady)} "
             f"| {self._told(lambda turn: turn.per_s)} |"
         )
 
 
-HEAD = """
-| command | right | took | loop held | late | its own CPU | P2 on steady cores | jobs per second |
-|---|---|---|---|---|---|---|---|"""
+COLUMNS = (
+    "command", "right", "took", "loop held", "late", "its own CPU", "of children", "of the nodes",
+    "P2 on steady cores", "jobs per second",
+)  # fmt: skip
+HEAD = f"\n| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|"
 
 
 class Meter:
@@ -143,6 +178,7 @@ class Meter:
         self._cluster = cluster
         self._posting = posting
         self._least_s = least_s
+        self._idle = math.inf  # cores
 
     async def turn(
         self, work: Callable[[], Awaitable[None]] | None = None, least_s: float = 0.0
@@ -161,6 +197,25 @@ class Meter:
             ended_s - began_s, took_s, jobs, after[0] - all_s, after[1] - worker_s,
             children_cpu_s() - asker_s, self._held(began_s, ended_s),
         )  # fmt: skip
+
+    async def cost(self, work: Callable[[], Awaitable[None]]) -> Cost:
+        """When there is no load."""
+        await self.rest()
+        before, began_s = self._of_nodes(), time.monotonic()
+        await work()
+        await asyncio.sleep(QUIET_S / 2)
+        used, took_s = self._of_nodes() - before, time.monotonic() - began_s
+        own_s = used.cpu_s - used.children_cpu_s
+        return Cost(max(own_s - self._idle * took_s, 0.0), used.children_cpu_s)
+
+    async def rest(self) -> None:
+        """The least that nodes have used in such a time is what they need when asked nothing."""
+        before = self._of_nodes()
+        await asyncio.sleep(QUIET_S)
+        self._idle = min(self._idle, (self._of_nodes() - before).cpu_s / QUIET_S)
+
+    def _of_nodes(self) -> Usage:
+        return sum((usage_of(node.pid) for node in self._cluster.nodes), NOTHING)
 
     def _used_s(self) -> tuple[float, float]:
         """Of all, and of the worker; without children."""
@@ -203,7 +258,7 @@ async def loaded(cluster: LocalCluster, session: aiohttp.ClientSession) -> Async
 
 
 class Bench:
-    """`ends_s`: when the last turn is over, by the monotonic clock; commands are ended then."""
+    """`ends_s`: by the monotonic clock; no round begins after it."""
 
     def __init__(self, meter: Meter, commands: list[Command], ends_s: float) -> None:
         self._meter = meter
@@ -211,25 +266,36 @@ class Bench:
         self._ends_s = ends_s
         self._before: Turn | None = None
         self.alone = Row("none")
-        self.rows = [Row(each.name) for each in commands]
+        self.rows = [Row(each.name, is_long=each.is_long) for each in commands]
 
     async def run(self, rounds: int, long_rounds: int) -> None:
         """As far as there is time."""
         for number in range(max(rounds, long_rounds)):
+            if time.monotonic() > self._ends_s:
+                return
             for command, row in zip(self._commands, self.rows, strict=True):
-                is_due = number < (long_rounds if command.is_long else rounds)
-                if is_due and time.monotonic() < self._ends_s:
+                if number < (long_rounds if command.is_long else rounds):
                     await self._one(command, row)
 
-    async def _one(self, command: Command, row: Row) -> None:
-        before = self._before or await self._meter.turn()
+    async def run_alone(self) -> None:
+        """Each command once more, after the load."""
+        for _ in range(RESTS):
+            await self._meter.rest()
+        for command, row in zip(self._commands, self.rows, strict=True):
+            row.cost = await self._meter.cost(await self._prepared(command, row))
+            _tell(row.line())
 
+    async def _prepared(self, command: Command, row: Row) -> Callable[[], Awaitable[None]]:
         async def work() -> None:
             row.is_right &= await self._is_right(command.name, command.run)
 
         if command.before is not None:
             await self._is_right(command.name, command.before)
-        turn = await self._meter.turn(work)
+        return work
+
+    async def _one(self, command: Command, row: Row) -> None:
+        before = self._before or await self._meter.turn()
+        turn = await self._meter.turn(await self._prepared(command, row))
         # What nodes do now and then, such as their own snapshots, belongs into what a long command
         # is compared with.
         after = self._before = await self._meter.turn(least_s=min(turn.took_s, ALIKE_S))
@@ -239,7 +305,7 @@ class Bench:
 
     async def _is_right(self, name: str, run: Callable[[], Awaitable[bool | None]]) -> bool:
         try:
-            async with asyncio.timeout(max(self._ends_s - time.monotonic(), 1.0)):
+            async with asyncio.timeout(COMMAND_S_MAX):
                 return bool(await run())
         except Exception as error:  # the others are measured all the same
             _tell(f"{name}: {error!r}")
@@ -277,6 +343,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
             await asyncio.sleep(SETTLE_S)
             bench = Bench(Meter(cluster, posting, options.seconds), commands, ends_s)
             await bench.run(options.rounds, options.long_rounds)
+        await bench.run_alone()
         return [bench.alone, *bench.rows], await replicas_equal(cluster)
 
 
@@ -292,7 +359,7 @@ def main() -> int:
     parser.add_argument("--mass", type=int, default=MASS, help="that are purged, or cancelled")
     parser.add_argument("--price", action="store_true", help="the worker keeps its price")
     parser.add_argument("--long-rounds", type=int, default=1, help="of commands that take minutes")
-    parser.add_argument("--minutes", type=float, default=30.0, help="for all of it, at most")
+    parser.add_argument("--minutes", type=float, default=30.0, help="no round begins later")
     parser.add_argument("--seconds", type=float, default=10.0, help="of a turn, at least")
     parser.add_argument("--only", nargs="+", default=[], help="commands with one of these texts")
     options = parser.parse_args()

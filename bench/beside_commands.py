@@ -9,13 +9,15 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from bench.flow import Load
 from bench.harness import batch_body
 from chaos.live.processes import ROOT, LocalCluster
+from quorate.resources.backups import LOG
 
 BATCH = 10_000
 SPARE, LEAVING = 20, 5
@@ -23,6 +25,12 @@ POLLS = 5
 OK = 200
 MASS = 20_000  # jobs that are purged or cancelled
 KEYED = 5_000  # the same with keys, which take longer
+# It keeps nothing, and fails unless all came that was promised.
+READER = """
+import sys, urllib.request
+answer, room = urllib.request.urlopen(sys.argv[1]), bytearray(1 << 20)
+sys.exit(answer.length != sum(iter(lambda: answer.readinto(room), 0)))
+"""
 
 
 def parts_of(jobs: int, mass: int) -> dict[str, int]:
@@ -81,6 +89,7 @@ class Commands:
             Command("undo of the cancellation", lambda: self._take_back("night")),
             Command("purge of jobs with keys", lambda: self._purge("bills")),
             Command("undo of that", lambda: self._take_back("bills")),
+            Command("fetching the log, for the next three", self._fetch),
             Command("bisect", self._bisect, self._pause, is_long=True),
             Command("incident export", self._export, self._pause, is_long=True),
             Command("rehearse", self._rehearse, is_long=True),
@@ -160,6 +169,15 @@ class Commands:
     async def _take_back(self, kind: str) -> bool:
         told = await self.quorate("undo", self._undo)
         return bool(told["undone"] == self._jobs[kind])
+
+    async def _fetch(self) -> bool:
+        """What a node notices of a command that runs on another machine."""
+        leader = await self._cluster.leader()
+        node = next(each for each in self._cluster.nodes if each is not leader)
+        since = datetime.now(UTC) - timedelta(minutes=1)
+        url = f"{node.url}{LOG}?{urlencode({'since': since.isoformat()})}"
+        child = await asyncio.create_subprocess_exec(sys.executable, "-c", READER, url)
+        return await child.wait() == 0
 
     async def _pause(self) -> None:
         await self.quorate("queues", "resume", "night")

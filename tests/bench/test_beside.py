@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bench.beside import Held, Row, Turn
+from bench.beside import Cost, Held, Row, Turn
 from bench.beside_commands import KEYED, waiting
 
 
@@ -34,6 +34,17 @@ def test_a_row_holds_if_the_answer_was_right_and_no_loop_was_held(
     assert not row.holds, "it has had no turn"
     row.add(turn(10_000, 0.01, held_ms=held_ms), alone, alone)
     row.is_right = is_right
+    assert row.holds == holds
+
+
+@pytest.mark.parametrize(("nodes_s", "holds"), [(0.5, True), (0.7, False)])
+def test_what_a_command_costs_the_nodes_is_not_lost_in_the_scatter(
+    nodes_s: float, holds: bool
+) -> None:
+    row, alone = Row("purge"), turn(10_000)
+    for more in (-0.04, 0.04, 0.12):
+        row.add(turn(10_000, more), alone, alone)
+    row.cost = Cost(nodes_s)
     assert row.holds == holds
 
 
