@@ -23,6 +23,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.limits.breakers import SetBreaker
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
@@ -226,6 +227,17 @@ def test_a_small_customer_who_is_paused_does_not_go_with_the_others() -> None:
     keyed(state, [*map(str, range(3 * KEYS_MAX))] * 2 + ["unpaid"])
     (api,) = told(state).queues
     assert (api.empty_ms, api.held_by) == (None, "key_limit")
+
+
+def test_a_small_customer_whose_breaker_is_open_does_not_go_with_the_others() -> None:
+    """One of his jobs runs at a time, where there is room for twenty."""
+
+    def empty_ms(broken: str) -> int:
+        state = state_of(SetBreaker("key", "customer", broken, True))
+        keyed(state, [*map(str, range(KEYS_MAX + 5))] * 31 + ["small"] * 30)
+        return told(state).queues[0].empty_ms
+
+    assert empty_ms("small") > empty_ms("nobody") + 20 * RUN_MS
 
 
 def test_a_lock_for_each_order_holds_up_no_other(kinds: list[int]) -> None:

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from cluster.machine.jobs.admission import key_demands
 from cluster.machine.jobs.keys.table import Asks
 from cluster.machine.limits.table import MS_NS, Limit, Subject
 from cluster.machine.state import State
@@ -82,7 +83,8 @@ class Crowds:
         if subject in self.rooms:
             return self.rooms[subject]
         if subject.name != LOCK:
-            return _room(self._tables.limits.of_key(subject))
+            rooms = [_room(each.limit) for each in key_demands(self._tables, ((subject, 1),))]
+            return Room(*map(min, zip(Room(), *rooms, strict=True)))  # its limit and its breaker
         row = self._tables.locks.by_name.get(subject.value)
         return Room(row.size if row is not None else 1)
 
@@ -91,9 +93,7 @@ def lock(name: str) -> Subject:
     return Subject("key", LOCK, name)
 
 
-def _room(limit: Limit | None) -> Room:
-    if limit is None:
-        return Room()
+def _room(limit: Limit) -> Room:
     places, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
     if not rate.count:
         return Room(places)
