@@ -140,6 +140,7 @@ class Effects(Struct, gc=False):
     functions_told: list[tuple[int, int, int]]  # (worker id, job id, attempt): a wait has ended
     functions_ended: list[tuple[Job, Function]]  # what jobs that are over had saved
     jobs_undone: list[Finished]  # they live again: how they had ended, but for UNDONE
+    jobs_returning: frozenset[int] = frozenset()  # if ready, these stand where they stood
 
 
 KINDS = Effects.__struct_fields__
@@ -219,6 +220,7 @@ def _parts(effects: Effects) -> Iterator[Effects]:
         all_of_it = getattr(effects, kind)
         for start in range(0, len(all_of_it), TOLD_AT_ONCE):
             part = new_effects()
+            part.jobs_returning = effects.jobs_returning
             setattr(part, kind, type(all_of_it)(all_of_it[start : start + TOLD_AT_ONCE]))
             yield part
         setattr(rest, kind, type(all_of_it)())

@@ -189,13 +189,13 @@ def test_jobs_that_have_begun_go_on_where_only_pending_ones_are_meant(only_pendi
 
 
 @pytest.mark.parametrize("count", [1, 40])
-def test_jobs_that_come_back_stand_behind_those_that_wait(count: int) -> None:
+def test_jobs_that_come_back_are_due_since_when_they_were(count: int) -> None:
     """Also at a leader that reads its queues from the state."""
     state, ids = _submitted()
     undo_id = opened(state)
+    before = {state.tables.jobs.get(job_id).run_at_ms for job_id in ids[4 : 4 + count]}
     tell(state, c.CancelJobs(ids[4 : 4 + count], "purged", undo_id))
-    tell(state, c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"new"])]))
     tell(state)
     undo_all(state, undo_id)
     back = {state.tables.jobs.get(job_id).run_at_ms for job_id in ids[4 : 4 + count]}
-    assert min(back) == state.now_ms > state.tables.jobs.get(state.next_job_id - 1).run_at_ms
+    assert back == before

@@ -37,5 +37,5 @@ BROUGHT: dict[int, str] = {
     BILLS: "attempts of which their worker cannot say any more how long they had a slot pay for no "
     "more slots than it has, also when they are cancelled; the undo of a replay waits for that of "
     "a later cancellation; where fewer than 40 may start in a period, late ones are made up for; "
-    "the audit trail shows all that a limit says",
+    "the audit trail shows all that a limit says; an undo gives jobs back their place in line",
 }

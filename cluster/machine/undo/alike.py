@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.beside import has_any
 from cluster.machine.time.wheel import DUE
+from cluster.machine.undo.former import due_again_ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -41,7 +42,7 @@ def live_again(state: State, former: Former, letters: Sequence[DeadJob], effects
     for _, run in groupby([(id(job.kind), job.run_at_ms) for job in jobs]):
         some = jobs[at : at + len(list(run))]
         at += len(some)
-        kind, due_ms = tables.intern(some[0].kind.spec), some[0].run_at_ms
+        kind, due_ms = tables.intern(some[0].kind.spec), due_again_ms(state, some[0].run_at_ms)
         kind.jobs += len(some)
         timer, after = None, lifecycle.READY
         if due_ms > now_ms:
@@ -49,7 +50,7 @@ def live_again(state: State, former: Former, letters: Sequence[DeadJob], effects
             after = lifecycle.SCHEDULED
         for job in some:
             job.kind, job.state, job.timer = kind, after, timer
-            job.run_at_ms, job.worker_id, job.started_ms = max(due_ms, now_ms), 0, 0
+            job.run_at_ms, job.worker_id, job.started_ms = due_ms, 0, 0
         tables.count_kind(kind, after, len(some))
         if timer is None:
             effects.jobs_ready += some

@@ -15,6 +15,7 @@ from cluster.machine.jobs.storage.columns import spread
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.slices import Slice, ends_of
 from cluster.machine.time.wheel import BLOCK_DUE
+from cluster.machine.undo.former import due_again_ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -85,8 +86,7 @@ def return_blocks(state: State, former: Former, effects: Effects) -> list[int]:
 
 
 def _add(state: State, run: Run, lengths: list[int], effects: Effects) -> Block:
-    """What is due stands behind all that wait."""
-    tables, count, due_ms = state.tables, len(run.ids), max(run.run_at_ms, state.now_ms)
+    tables, count, due_ms = state.tables, len(run.ids), due_again_ms(state, run.run_at_ms)
     waiting = lifecycle.SCHEDULED if due_ms > state.now_ms else lifecycle.READY
     kind = tables.intern(run.spec)
     kind.jobs += count

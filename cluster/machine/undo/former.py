@@ -166,3 +166,8 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: Former) -> None:
         if done:
             found.callers.append(Caller(job_id, done))
     found.waits, found.callbacks = [*waits.values()], [*callbacks.values()]
+
+
+def due_again_ms(state: State, was_ms: int) -> int:
+    """When a job that comes back is due: as before, so that it has its old place in line."""
+    return was_ms if state.level >= BILLS else max(was_ms, state.now_ms)

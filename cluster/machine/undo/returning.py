@@ -25,7 +25,7 @@ from cluster.machine.time.shift import is_named, unnamed
 from cluster.machine.time.wheel import DEADLINE, EXPIRE
 from cluster.machine.undo.alike import live_again
 from cluster.machine.undo.blocks import return_blocks
-from cluster.machine.undo.former import SKIPPED, Former, mark
+from cluster.machine.undo.former import SKIPPED, Former, due_again_ms, mark
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.undo.rejoining import bury_again, can_rejoin, have_begun, rejoin, undos_of
 from cluster.machine.undo.schedules import return_schedule
@@ -104,9 +104,11 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         codes = yield from _stop_followers(state, page.named(), effects)
         return _named(log, page, codes)
     former = page.former()
-    if page.kind == "cancelled" and (ids := return_blocks(state, former, effects)):
-        log.count_undone(page.undo_id, len(ids))
-        return Undone(ids, [0] * len(ids))
+    if page.kind == "cancelled":
+        effects.jobs_returning = effects.jobs_returning.union(former.letters.jobs.ids)
+        if ids := return_blocks(state, former, effects):
+            log.count_undone(page.undo_id, len(ids))
+            return Undone(ids, [0] * len(ids))
     return (yield from _one_by_one(state, page, Beside.of(former, command.completed), effects))
 
 
@@ -198,6 +200,7 @@ def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects)
     function = beside.functions.get(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         due_ms = 0  # it had left for these waits, and only its next attempt can open them again
+    since_ms = due_again_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
     if wait is not None:
         wait = _wait_again(state, wait)
     kind = tables.intern(job.kind.spec)
@@ -218,10 +221,18 @@ def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects)
         job.run_at_ms = lifecycle.FOR_JOBS_MS if wait is not None else due_ms
         job.timer = state.timers.add_due(job.run_at_ms, job.id)
     else:
-        job.state, job.run_at_ms = RETURN[job.state], state.now_ms  # behind all that wait
+        job.state, job.run_at_ms = RETURN[job.state], since_ms
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     return None
+
+
+def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
+    """How long a job may wait is told from this moment and its expiry, so they move together."""
+    due_ms, extra = job.run_at_ms, job.extra
+    if extra is not None and extra.expires_at_ms and not is_named(extra.expires_at_ms):
+        due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + gone_ms
+    return min(due_ms, state.now_ms)
 
 
 def _why_gone(

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
-from itertools import chain, groupby
+from itertools import chain
 
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, Line, Standing, turns
 from cluster.actors.dispatch.queues.headroom import Room
-from cluster.actors.dispatch.queues.lanes import HeadKey, Lane, Span, due_ms
+from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, Span, due_ms
 from cluster.actors.dispatch.queues.position import jobs_before, stands_in
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
 from cluster.actors.dispatch.queues.taken import ids_of
@@ -113,16 +113,37 @@ class KeyedLane:
 
     def _line_up(self, entry: Job | Span) -> None:
         """Each stands behind its like from now on."""
-        keyed = self._held.keyed
         if isinstance(entry, Job):
             self._held.looks_left -= 1
-            self._join(keyed.get(entry.id), entry)
+            self._join(self._held.keyed.get(entry.id), entry)
             return
-        ids = [*entry.block.ids_between(entry.at, entry.end)]
-        self._held.looks_left -= len(ids)
-        for row, run in groupby(ids, key=keyed.get):
-            some = list(run)
-            self._join(row, Span(entry.block, range(some[0], some[-1] + 1), len(some)))
+        for row, span in entry.parts(self._held.keyed.get):
+            self._held.looks_left -= span.left
+            self._join(row, span)
+
+    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+        """As `Lane.insert`. Who has a later one of its like in line goes there: all others get
+        there from the FIFO, and so in their order."""
+        self._tell()
+        row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[Line, list[Entry]]()
+        for entry in returning:
+            parts: Iterable[tuple[KeyRow | None, Entry]] = [(None, entry)]
+            if self._lines:
+                parts = (
+                    entry.parts(row_of) if isinstance(entry, Span) else [(row_of(entry.id), entry)]
+                )
+            for row, part in parts:
+                line = self._lines.get(row)
+                if line is not None and line.has_later(priority, part):
+                    lined_up.setdefault(line, []).append(part)
+                else:
+                    new.append(part)
+        self._new.insert(priority, new)
+        if new and self._shared is not None:
+            self._held.unsorted[self] = None
+        for line, some in lined_up.items():
+            line.insert(priority, some)
+            self.queue_up(line)
 
     def _join(self, row: KeyRow | None, entry: Job | Span) -> None:
         line = self._lines.get(row)

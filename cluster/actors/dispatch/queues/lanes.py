@@ -6,16 +6,19 @@ it reaches the head.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from itertools import groupby
+from typing import Any, TypeVar, cast
 
 from cluster.actors.dispatch.queues.taken import Run, Taken, joined, taken_of
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.slices import EDGES_FACTOR, SLICE_JOBS_MIN
 from cluster.machine.tables import Block, Job
 
+T = TypeVar("T")
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
@@ -53,8 +56,27 @@ class Span:
         self.left -= count - left
         return taken_of(runs, is_of_many) if block.extra is None else [*Taken(runs)]
 
+    def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
+        """Its neighbours for which `key` tells the same, with what it tells."""
+        for told, run in groupby([*self.block.ids_between(self.at, self.end)], key):
+            ids = [*run]
+            yield told, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
+
+    def cut(self, job_id: int) -> Span | None:
+        """Ends before this id from now on. Returns the rest, if that has a job."""
+        block, first, end = self.block, self.block.next_live(job_id), self.end
+        self.end, self.left = job_id, block.count(self.at, job_id)
+        return Span(block, range(first, end), block.count(first, end)) if 0 < first < end else None
+
 
 Entry = Job | Span
+
+
+def moment_of(entry: Entry) -> tuple[int, int]:
+    """What a level is in the order of."""
+    if isinstance(entry, Job):
+        return entry.run_at_ms, entry.id
+    return entry.block.run_at_ms, entry.at
 
 
 class Lane:
@@ -117,6 +139,41 @@ class Lane:
             return
         for entry in entries:
             self.add(entry)
+
+    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+        """Jobs of one level that were cancelled stand where they stood. The level is turned round
+        once for all of them, as it may have a million entries."""
+        entries, passed = self.level(priority), 0
+        for entry in sorted(returning, key=moment_of):
+            due_ms, job_id = moment = moment_of(entry)
+            before = _count_before(entries, len(entries) - passed, moment)
+            entries.rotate(-before)
+            last = entries[-1] if before else None
+            if isinstance(last, Span) and last.block.run_at_ms == due_ms and job_id < last.end:
+                self._jobs -= last.left
+                if (rest := last.cut(job_id)) is not None:
+                    entries.appendleft(rest)
+                self._jobs += last.left + (rest.left if rest is not None else 0)
+            passed += before
+            end = (due_ms, entry.end) if isinstance(entry, Span) else moment
+            while (
+                passed < len(entries) and moment_of(entries[0]) < end and not _is_ready(entries[0])
+            ):
+                self._drop_first(entries)  # what stood for the same jobs would be out of order
+            entries.append(entry)
+            passed += 1
+            self._jobs += 1 if isinstance(entry, Job) else entry.left
+        entries.rotate(passed)
+        if self.news is not None:
+            self.news.append(self)
+
+    def has_later(self, priority: int, entry: Entry) -> bool:
+        """Whether a job of this level would come after that one."""
+        if not (entries := self.level(priority)):
+            return False
+        last = entries[-1]
+        latest = (last.block.run_at_ms, last.end - 1) if isinstance(last, Span) else moment_of(last)
+        return latest > moment_of(entry)
 
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         """Jobs of one level that were taken, in order, stand where they stood: at the front, but
@@ -269,6 +326,14 @@ def due_ms(lane: Lane) -> int | None:
             if job.state == READY and (found is None or job.run_at_ms < found):
                 found = job.run_at_ms
     return found
+
+
+def _count_before(entries: deque[Entry], most: int, moment: tuple[int, int]) -> int:
+    """Of the first so many. It looks near the front first, where a deque is quick."""
+    end = 1
+    while end < most and moment_of(entries[end - 1]) < moment:
+        end *= 2
+    return bisect_left(entries, moment, end // 2, min(end, most), key=moment_of)
 
 
 def _is_ready(entry: Entry) -> bool:

@@ -7,7 +7,7 @@ from collections import deque
 from itertools import islice
 from math import sqrt
 
-from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, Span
+from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, Span, moment_of
 from cluster.actors.dispatch.queues.ranked import RankedLane
 from cluster.machine.tables import Job
 
@@ -39,7 +39,7 @@ def jobs_before(lane: Lane, job: Job) -> int:
 def stands_in(lane: Lane, job: Job) -> bool:
     """Whether the job is in the lane, if it was there and others were taken from the front only."""
     entries = lane.level(job.kind.spec.priority)
-    return bool(entries) and _moment(entries[0]) <= (job.run_at_ms, job.id)
+    return bool(entries) and moment_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
 def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
@@ -49,13 +49,7 @@ def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
         return lane.at_of(priority, entries, job)
     if priority != job.kind.spec.priority:
         return len(entries) if priority < job.kind.spec.priority else 0
-    return bisect_left(entries, (job.run_at_ms, job.id), key=_moment)
-
-
-def _moment(entry: Entry) -> tuple[int, int]:
-    if isinstance(entry, Job):
-        return entry.run_at_ms, entry.id
-    return entry.block.run_at_ms, entry.at
+    return bisect_left(entries, (job.run_at_ms, job.id), key=moment_of)
 
 
 def _jobs(entries: deque[Entry], before: int, most: int) -> int:

@@ -121,6 +121,15 @@ class RankedLane(Lane):
         for entry in entries:
             self.add(entry)
 
+    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+        in_order = []
+        for entry in returning:
+            if self.order.by_deadline and deadline_ms(entry):
+                self.add(entry)
+            else:
+                in_order.append(entry)
+        super().insert(priority, in_order)
+
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         in_order = []
         for job in jobs:

@@ -29,6 +29,7 @@ from cluster.actors.dispatch.queues.placed import Placed
 from cluster.actors.dispatch.queues.position import Paces, jobs_before
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
 from cluster.actors.dispatch.queues.served import Listener, Served
+from cluster.actors.dispatch.queues.sorting import Needs, all_by_moment, by_level, needs_of
 from cluster.actors.dispatch.queues.turns import Turns, correct
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
@@ -57,7 +58,7 @@ class ReadyQueues:
 
     feeds_on = (
         "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
-        "places_freed", "jobs_finished",
+        "places_freed", "jobs_finished", "jobs_returning",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -142,18 +143,14 @@ class ReadyQueues:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._held.keyed = self._keys.jobs
-        # By moment first: one sort of a million jobs would hold up the other threads.
-        by_moment: dict[int, list[Job | Block]] = {}
-        jobs = state.tables.jobs
-        for entry in chain(jobs.all_rows(), jobs.blocks.values()):
-            if entry.state == READY:
-                by_moment.setdefault(entry.run_at_ms, []).append(entry)
-        for moment in sorted(by_moment):
-            self._add(sorted(by_moment[moment], key=lambda entry: entry.id))
+        for entries in all_by_moment(state):
+            self._add(entries)
 
     def feed(self, effects: Effects) -> None:
-        if effects.jobs_ready:
-            self._add(self._arrivals.pass_on(effects.jobs_ready, self._keys))
+        if ready := effects.jobs_ready:
+            if effects.jobs_returning:
+                ready = self._return(ready, effects.jobs_returning)
+            self._add(self._arrivals.pass_on(ready, self._keys))
         else:
             self._add_arrivals()  # followers have no rounds
         if effects.jobs_assigned:
@@ -240,19 +237,22 @@ class ReadyQueues:
         if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
             self._keyed_lane(lane, None).add(Span(entry) if isinstance(entry, Block) else entry)
             return True
-        block = entry if isinstance(entry, Block) else entry.block
-
-        def wanted(job_id: int) -> tuple[bool, Wants | None]:
-            row = keyed.get(job_id)
-            return (False, None) if row is None else (True, row.wants)
-
-        # A lane that is still empty may be dropped when the next one is made: so each is filled
-        # first.
-        for (has_keys, wants), run in groupby(entry.ids(), wanted):
-            ids = list(run)
-            place = self._keyed_lane(lane, wants) if has_keys else self._lane(lane)
-            place.add(Span(block, range(ids[0], ids[-1] + 1), len(ids)))
+        span = Span(entry) if isinstance(entry, Block) else entry
+        for needs, part in span.parts(partial(needs_of, keyed)):
+            self._lane_for(lane, needs).add(part)
         return True
+
+    def _lane_for(self, key: tuple[str, str], needs: Needs) -> AnyLane:
+        """Fill it at once: a lane that is still empty may be dropped when the next one is made."""
+        has_keys, wants = needs
+        return self._keyed_lane(key, wants) if has_keys else self._lane(key)
+
+    def _return(self, entries: Sequence[Job | Block], ids: frozenset[int]) -> list[Job | Block]:
+        """Those that an undo brings back stand where they stood. Returns the others."""
+        returning = [each for each in entries if each.id in ids and not self._enter(each)]
+        for (key, needs, priority), some in by_level(returning, self._keys.jobs).items():
+            self._lane_for(key, needs).insert(priority, some)
+        return [each for each in entries if each.id not in ids]
 
     def _all_keyed(self, queue: str = "") -> Iterator[KeyedLane]:
         yield from self._keyed.of_queue(queue) if queue else self._keyed.values()

@@ -1,0 +1,146 @@
+"""Jobs that an undo brings back stand where they stood, also in the line of their customer."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.machine import commands as c
+from cluster.machine import invariants
+from cluster.machine.apply import apply
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
+from cluster.machine.levels import HIGHEST_LEVEL, RELAYS
+from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.state import State
+from cluster.machine.time.shift import unnamed
+from cluster.machine.undo.log import BeginUndo, Undo
+
+CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]
+ONE_AT_A_TIME = c.SetLimit("key", "customer", concurrency=1)
+SETTINGS = {
+    "nothing": (),
+    "a limit": (ONE_AT_A_TIME,),
+    "shares": (ONE_AT_A_TIME, c.SetLimit("queue", "default", fair_by="customer")),
+    "an order": (ONE_AT_A_TIME, c.SetLimit("queue", "default", by_deadline=True)),
+}
+
+
+class Node:
+    """A leader with one worker."""
+
+    def __init__(self, *settings: c.Command, level: int = HIGHEST_LEVEL) -> None:
+        self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
+        self.ready.watch(self.state, Room(lambda: self.state, lambda: self.now_ms))
+        self.tell(c.RaiseLevel(level))
+        self.tell(c.RegisterWorker(WorkerSpec("host", 10_000, ("*",), ("mail",))), *settings)
+
+    def tell(self, *commands: c.Command) -> Any:
+        self.now_ms += 1
+        results, effects = apply(self.state, c.Batch(1, self.now_ms, [*commands]))
+        self.ready.feed(effects)
+        return results[0]
+
+    def submit(self, customers: list[int], priority: int = 5, expires_at_ms: int = 0) -> None:
+        """A job for each: 0 is nobody."""
+        spec = JobSpec("mail", priority=priority)
+        jobs = c.SubmitJobs([c.JobGroup(spec, [b""] * len(customers), 0, expires_at_ms)])
+        self.tell(jobs, *([KeyJobs(CUSTOMERS, customers)] if any(customers) else []))
+
+    def cancel(self, job_ids: list[int]) -> int:
+        undo_id: int = self.tell(BeginUndo("cancel", "ann")).number
+        self.tell(c.CancelJobs(job_ids, "", undo_id))
+        return undo_id
+
+    def undo(self, undo_id: int) -> None:
+        for page in self.state.tables.undo_log.open_pages(undo_id):
+            self.tell(Undo(undo_id, page.number, []))
+
+    def ids(self, state: int) -> list[int]:
+        return sorted(job.id for job in self.state.tables.jobs.values() if job.state == state)
+
+    def start(self, count: int) -> list[int]:
+        self.ready.look(self.now_ms)
+        ids = [job.id for job in self.ready.take(self.ready.lanes_of(("*",), ("mail",)), count)]
+        self.tell(c.AssignJobs(1, ids))
+        self.ready.settle(ids)
+        return ids
+
+    def complete(self) -> None:
+        ids = self.ids(lifecycle.RUNNING)
+        self.tell(c.CompleteJobs(1, ids, [1] * len(ids)))
+
+
+@pytest.mark.parametrize("count", [3, 300], ids=["rows", "blocks"])
+@pytest.mark.parametrize(("level", "keeps_place"), [(HIGHEST_LEVEL, True), (RELAYS, False)])
+def test_a_purge_is_taken_back_before_what_came_since(
+    count: int, level: int, keeps_place: bool
+) -> None:
+    node = Node(level=level)
+    node.submit([0] * count)
+    purged = node.ids(lifecycle.READY)
+    undo_id = node.cancel(purged)
+    node.submit([0] * count)
+    later = node.ids(lifecycle.READY)
+    node.undo(undo_id)
+    assert node.start(2 * count) == (purged + later if keeps_place else later + purged)
+
+
+def test_a_job_that_may_wait_for_so_long_is_as_much_younger_as_it_was_away() -> None:
+    """Its retries may wait for as long as lies between the two moments."""
+    node = Node()
+    node.submit([0], expires_at_ms=unnamed(60_000))
+    (job,) = node.state.tables.jobs.values()
+    waits_ms, undo_id = job.extra.expires_at_ms - job.run_at_ms, node.cancel([job.id])
+    node.now_ms += 30_000
+    node.undo(undo_id)
+    (job,) = node.state.tables.jobs.values()
+    assert job.extra.expires_at_ms - job.run_at_ms == pytest.approx(waits_ms, abs=2)
+    assert job.run_at_ms < node.now_ms
+
+
+@pytest.mark.parametrize("seed", [1, 2, 4, 21, 31])
+@pytest.mark.parametrize("settings", SETTINGS)
+def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) -> None:
+    node, rng = Node(*SETTINGS[settings]), Random(seed)
+    tables, undos, started = node.state.tables, list[int](), list[int]()
+
+    def line_of(job_id: int) -> object:
+        return tables.job_keys.of(job_id), tables.jobs[job_id].kind.spec.priority
+
+    def start(count: int) -> None:
+        lines: dict[object, list[int]] = {}
+        for job_id in node.ids(lifecycle.READY):
+            lines.setdefault(line_of(job_id), []).append(job_id)
+        for job_id in node.start(count):
+            assert lines[line_of(job_id)].pop(0) == job_id
+            started.append(job_id)
+
+    for _ in range(60):
+        ready, step = node.ids(lifecycle.READY), rng.randrange(6)
+        if step < 2:
+            whose = rng.choice([[0], [1], [1, 2, 3], [0, 1, 2]])
+            node.submit(rng.choices(whose, k=rng.choice([1, 2, 40])), rng.choice([5, 5, 3]))
+        elif step == 2 and ready:
+            first = rng.randrange(len(ready))
+            undos.append(node.cancel(ready[first : first + 50 : rng.choice([1, 1, 3])]))
+        elif step == 3 and undos:
+            node.undo(undos.pop(rng.randrange(len(undos))))
+        elif step == 4:
+            start(rng.choice([1, 5]))
+        else:
+            node.complete()
+    for undo_id in undos:
+        node.undo(undo_id)
+    invariants.check(node.state)
+    while left := len(node.ids(lifecycle.READY)):
+        node.complete()
+        start(20)
+        assert len(node.ids(lifecycle.READY)) < left
+    assert (
+        len({*started}) == len(started) == node.state.totals.submitted - node.state.totals.cancelled
+    )
