@@ -43,6 +43,7 @@ class Rejected(IntEnum):
     TOO_LARGE = 72  # the results of one function
     AFTER_REFUSED = 73  # what was said before it was refused: say it again
     JOB_OVER = 75  # only the history knows how it ended
+    CALLED = 76  # a function that waited for this job does so no more
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):

@@ -27,8 +27,9 @@ class UndoableView(Answer):
 
 
 class TakeBackRequest(Request):
-    """With `dry_run` nothing is done. The answer says how many could be as before, and in
-    `left_count` for how many there was no room."""
+    """With `dry_run` nothing is done. The answer says how many could be as before at most, in
+    `left_count` for how many there was no room, and in `left` which of the first 2,000 would stay
+    as they are."""
 
     dry_run: bool = False
 

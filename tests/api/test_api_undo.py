@@ -120,3 +120,15 @@ async def test_jobs_come_back_before_those_that_wait_for_them(api: Api) -> None:
     assert {answer.status for answer in answers} == {200}
     (listed,) = (await api.get("/v1/undo"))["items"]
     assert (listed["jobs"], listed["undone"], listed["left"]) == (4, 3, 1)
+
+
+async def test_a_dry_run_names_what_has_followed_and_begun(api: Api) -> None:
+    job_id = await api.submit(on_failure={"name": "t"}, delay_seconds=600)
+    undo = (await api("POST", "/v1/jobs/cancel", {"ids": [job_id]})).json["undo"]
+    assert (await api("POST", f"/v1/undo/{undo}", {"dry_run": True})).json["left"] == []
+    (alarm,) = (await api.get("/v1/jobs?status=pending"))["items"]
+    await api("POST", "/v1/jobs/cancel", {"ids": [alarm["id"]]})
+    foreseen = (await api("POST", f"/v1/undo/{undo}", {"dry_run": True})).json
+    done = (await api("POST", f"/v1/undo/{undo}")).json
+    assert (foreseen["undone"], foreseen["left"]) == (done["undone"], done["left"])
+    assert [each["id"] for each in done["left"]] == [alarm["id"]]

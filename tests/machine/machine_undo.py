@@ -13,6 +13,7 @@ from cluster.machine.model import WorkerSpec
 from cluster.machine.results import Numbered, Undone
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
+from cluster.machine.undo.refusals import can_foresee, foreseen
 
 
 def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:
@@ -39,10 +40,13 @@ def opened(state: State) -> int:
 def undo_all(state: State, undo_id: int, *completed: int) -> dict[int, int]:
     """By job: 0, or why not."""
     codes: dict[int, int] = {}
+    pages = state.tables.undo_log.open_pages(undo_id)
+    warned = {i for page in pages if can_foresee(pages) for i in foreseen(state, page)}
     for _ in range(2):  # some wait for others
         pages = state.tables.undo_log.open_pages(undo_id)
         for page in pages:
             (result,) = tell(state, Undo(undo_id, page.number, [*completed]), later_ms=0)
             assert isinstance(result, Undone)
             codes.update(zip(result.job_ids, result.codes, strict=True))
+    assert all(codes[job_id] for job_id in warned), "a dry run names jobs that come back"
     return codes

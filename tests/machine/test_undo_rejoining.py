@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
@@ -20,6 +21,7 @@ from cluster.machine.jobs.links.requests import Callback, LinkedGroup
 from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected
 from cluster.machine.state import State
+from cluster.machine.undo.refusals import foreseen
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.table import RUNNING, Workflow
 
@@ -145,6 +147,44 @@ def test_a_function_has_its_calls_behind_it_again() -> None:
     tell(state, c.AssignJobs(1, [min(state.tables.jobs)]))
     assert undo_all(state, undo_id)[1] == Rejected.UNDONE
     assert names(state) == ["undo", "undo"]
+
+
+def calling() -> tuple[State, int]:
+    """A function has left to wait for its call, whose id this is."""
+    state = begun()
+    tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), c.AssignJobs(1, [1]))
+    call = Call(1, 1, 1, Wait(101, b"deliver"), [LinkedGroup(JobSpec("deliver"), [b""])])
+    tell(state, AdvanceFunctions(1, [call, Leave(1, 1, 2, 0, state.now_ms + 86_400_000)]))
+    return state, max(state.tables.jobs)
+
+
+def test_a_call_stays_away_as_its_function_has_heard_of_its_end() -> None:
+    """It would deliver while the function takes back the booking."""
+    state, call = calling()
+    undo_id = opened(state)
+    tell(state, c.CancelJobs([call], "oops", undo_id))
+    (page,) = state.tables.undo_log.open_pages(undo_id)
+    assert foreseen(state, page) == undo_all(state, undo_id) == {call: Rejected.CALLED}
+    assert names(state) == ["ship"]
+
+
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_a_function_that_was_cancelled_with_its_call_makes_it_once_more(in_parts: bool) -> None:
+    state, call = calling()
+    undo_id = opened(state)
+    for part in [[call], [1]] if in_parts else [[call, 1]]:
+        tell(state, c.CancelJobs(part, "oops", undo_id))
+    assert undo_all(state, undo_id) == {1: 0, call: Rejected.CALLED}
+    assert names(state) == ["ship"] and state.tables.jobs[1].state == lifecycle.READY
+    assert not state.tables.functions.find(1).records
+
+
+def test_a_function_remembers_a_call_that_was_cancelled_before() -> None:
+    state, call = calling()
+    tell(state, c.CancelJobs([call], "meant"))
+    undo_id, _ = cancelled(state)
+    assert undo_all(state, undo_id) == {1: 0}
+    assert [each.name for each in state.tables.functions.find(1).records] == [b"deliver"]
 
 
 def test_a_function_that_waited_for_others_asks_for_them_again_at_once() -> None:

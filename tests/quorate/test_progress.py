@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from quorate.cli import main
 from quorate.cli.progress import progress
 from quorate.errors import OutcomeUnknown, Unavailable
+from quorate.resources.jobs import Jobs
 from quorate.resources.undo import TakeBackAnswer, Undo
 from quorate.transport import Transport
 from quorate.wire.many_jobs import ItemResult
@@ -74,10 +76,16 @@ def test_undo_says_how_many_are_left_without_naming_thousands(
         left = [ItemResult(str(n), False, None, "has_begun", "it has begun") for n in range(1_000)]
         return TakeBackAnswer(5, 3_631, left)
 
+    async def get(_: Jobs, job_id: str) -> Any:
+        if job_id != "0":
+            raise Unavailable("its history is elsewhere")
+        return SimpleNamespace(name="refund")
+
+    monkeypatch.setattr(Jobs, "get", get)
     monkeypatch.setattr(Undo, "run", run)
     assert main(["undo", "7", "--nodes", "http://127.0.0.1:1"]) == 1
     said = capsys.readouterr().err.splitlines()
-    assert said[0] == "quorate: job 0 is left: it has begun"
+    assert said[:2] == [f"quorate: job {n} is left: it has begun" for n in ("0 (refund)", "1")]
     assert (len(said), said[-1].split(";")[0]) == (21, "quorate: 3611 more jobs are left")
 
 

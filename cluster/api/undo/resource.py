@@ -31,6 +31,7 @@ from cluster.machine.results import Rejected
 from cluster.machine.undo.blocks import runs_of
 from cluster.machine.undo.former import Former, ids_in
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
+from cluster.machine.undo.refusals import can_foresee, foreseen
 from quorate.wire.base import Items
 from quorate.wire.many_jobs import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
@@ -39,6 +40,7 @@ JOBS_AT_ONCE = 10_000
 PART_JOBS = 500
 NAMED_MAX = 1_000
 LISTED_MAX = 500
+FORESEEN_MAX = 2_000
 
 LEFT: dict[int, tuple[str, str]] = {
     Rejected.NOT_READY: ("has_begun", "it has begun since, or is over"),
@@ -52,7 +54,12 @@ LEFT: dict[int, tuple[str, str]] = {
         "gone_on",
         "what it belongs to has gone on without it: retry its workflow, or clone it",
     ),
+    Rejected.CALLED: (
+        "gone_on",
+        "a function had called it: that calls anew if it has come back, else it went on without",
+    ),
 }
+REPLAYED = "gone_on", "others wait for it since its replay, so it will still run unless cancelled"
 
 routes = Routes("undo", {"undo_id": UndoId})
 
@@ -98,8 +105,7 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     services, entry, log = call.services, _find(call), _log(call.services)
     pages = log.open_pages(entry.id)
     if call.body.dry_run:
-        count = sum(page.jobs for page in pages if page.kind != "followed")
-        return TakeBackAnswer(count, entry.lost)
+        return await _foresee(services, entry, pages)
     with one_entry(entry.jobs, services.raft.feature_level) as tell:
         for some in _together(pages):
             began_ms = services.clock.monotonic_ms()
@@ -112,6 +118,28 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     if any(page.tried < undone for page in pages):  # some wait for others that came back
         return TakeBackAnswer(undone, more=True)
     return _answer(services, entry.id, undone, pages)
+
+
+async def _foresee(services: Services, entry: UndoEntry, pages: list[UndoPage]) -> TakeBackAnswer:
+    """A closer look costs half of an undo, so it goes no further than the first jobs."""
+    count, named = sum(page.jobs for page in pages if page.kind != "followed"), dict[int, int]()
+    looked_at = 0
+    for page in pages if can_foresee(pages) else ():
+        looked_at += page.jobs
+        if looked_at > FORESEEN_MAX:
+            break
+        await asyncio.sleep(0)
+        await services.raft.whole()
+        if _is_there(services, page):
+            codes = foreseen(services.raft.state, page)
+            count -= len(codes) if page.kind != "followed" else 0
+            named |= codes
+    return TakeBackAnswer(count, entry.lost, _items(services, named))
+
+
+def _is_there(services: Services, page: UndoPage) -> bool:
+    """Else another request was faster."""
+    return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
 
 
 def _together(pages: list[UndoPage]) -> Iterator[list[UndoPage]]:
@@ -148,18 +176,22 @@ def _answer(
     for page in over:
         if len(named) < NAMED_MAX:
             named |= page.codes()
-    items = [
-        ItemResult(str(job_id), False, None, *LEFT[code])
-        for job_id, code in islice(named.items(), NAMED_MAX)
-    ]
-    return TakeBackAnswer(undone, count, items)
+    return TakeBackAnswer(undone, count, _items(services, named))
+
+
+def _items(services: Services, named: dict[int, int]) -> list[ItemResult]:
+    live, items = services.raft.state.tables.jobs, list[ItemResult]()
+    for job_id, code in islice(named.items(), NAMED_MAX):
+        why = REPLAYED if code == Rejected.UNDONE and job_id in live else LEFT[code]
+        items.append(ItemResult(str(job_id), False, None, *why))
+    return items
 
 
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
     """Returns how long that takes at least under full load."""
     services, is_cancelled = call.services, page.kind == "cancelled"
-    if _log(services).pages.get(page.undo_id, {}).get(page.number) is not page:
-        return 0.0  # another request was faster
+    if not _is_there(services, page):
+        return 0.0
     former = page.former() if is_cancelled else None
     completed = await _completed(call, former) if former else []
     turn_s = page.jobs / ROWS_PER_S

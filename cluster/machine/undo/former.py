@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine.base.levels import BILLS
-from cluster.machine.durable.callers import Caller
+from cluster.machine.durable.callers import CALLS, Caller
 from cluster.machine.durable.records import Function
 from cluster.machine.jobs.beside import has_any, have_more
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -41,8 +41,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class Former(Struct, array_like=True, gc=False):
     """`finished_ms` of a letter is when this was written. `steps`: of which workflow a job was
     which step. `callers`: functions with calls that are taken back when they are cancelled.
-    `marks`: what replayed jobs were made to be, see `mark`. `spent`: by dead letters, from
-    level BILLS on."""
+    `marks`: what replayed jobs were made to be, see `mark`. From level BILLS on, `spent`: by dead
+    letters; `called`: jobs that exist because a function has called them."""
 
     letters: DeadColumns
     needs: dict[int, Needs] = {}
@@ -54,21 +54,23 @@ class Former(Struct, array_like=True, gc=False):
     callers: list[Caller] = []
     marks: dict[int, int] = {}
     spent: dict[int, SpentByJob] = {}
+    called: list[int] = []
 
     @property
     def has_more(self) -> bool:
         """Whether more than keys stood beside the rows of these jobs, which were live."""
         return any(each.locks or each.notes for each in self.needs.values()) or bool(
             self.waits or self.callbacks or self.steps
-            or self.checkpoints or self.functions or self.callers
+            or self.checkpoints or self.functions or self.callers or self.called
         )  # fmt: skip
 
     def jobs(self) -> list[DeadJob]:
         return list(letters_in(self.letters))
 
     def encoded(self) -> bytes:
-        """Without `spent` it is the same as earlier releases write."""
-        return _encode(self if self.spent else msgspec.structs.astuple(self)[:-1])
+        """Without `spent` and `called` it is the same as earlier releases write."""
+        fields = msgspec.structs.astuple(self)
+        return _encode(fields if self.called else fields[: -1 if self.spent else -2])
 
     def only(self, job_ids: Collection[int]) -> Former:
         """The same of these jobs alone."""
@@ -161,6 +163,9 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: Former) -> None:
                 callbacks[watcher.id] = tables.callbacks.get(watcher.id)
             elif watcher.kind == WORKFLOWS:
                 found.steps[job_id] = watcher.id, watcher.place
+            elif watcher.kind == CALLS and state.level >= BILLS:
+                is_own = tables.callers.get(watcher.id).calls[job_id].is_own
+                found.called += [job_id] if is_own and job_id in tables.jobs else []
         caller = tables.callers.find(job_id)
         done = {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
         if done:

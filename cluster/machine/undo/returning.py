@@ -5,39 +5,38 @@ A job that comes back counts as submitted once more, as its clone would.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import BILLS
 from cluster.machine.base.registry import reduces
+from cluster.machine.durable.records import BROKEN
 from cluster.machine.durable.repeating import repeat
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.lines import live_before
-from cluster.machine.jobs.keys.unique import can_hold_again, hold_unique, release_unique
+from cluster.machine.jobs.ending.outcomes import status_in
+from cluster.machine.jobs.keys.unique import hold_unique, release_unique
 from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.links.urgency import PENDING
 from cluster.machine.jobs.moves import cancel_one
 from cluster.machine.results import Numbered, Rejected, Result, Undone
 from cluster.machine.time.shift import is_named, unnamed
 from cluster.machine.time.wheel import DEADLINE, EXPIRE
 from cluster.machine.undo.alike import live_again
 from cluster.machine.undo.blocks import return_blocks
-from cluster.machine.undo.former import SKIPPED, Former, due_again_ms, mark
+from cluster.machine.undo.former import SKIPPED, due_again_ms
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
-from cluster.machine.undo.rejoining import bury_again, can_rejoin, have_begun, rejoin, undos_of
+from cluster.machine.undo.refusals import NOT_YET, Beside, why_gone, why_replayed_stays
+from cluster.machine.undo.rejoining import bury_again, have_begun, rejoin
 from cluster.machine.undo.schedules import return_schedule
 
 if TYPE_CHECKING:
     from cluster.machine.base.steps import Steps
-    from cluster.machine.durable.callers import Caller
     from cluster.machine.durable.records import Function
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.checkpoints import Checkpoint
     from cluster.machine.jobs.dead_letters.table import DeadJob
-    from cluster.machine.jobs.links.tables import Callbacks, Dependents
+    from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job, JobExtra
     from cluster.machine.undo.log import UndoPage
@@ -46,34 +45,6 @@ AT_ONCE = 100  # jobs; others may run before the next ones
 RETURN = lifecycle.transitions("undo")
 RETURN_LATER = lifecycle.transitions("undo_later")
 EXPIRED = lifecycle.transitions("expire")
-# Another try may do it.
-NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
-
-
-class Beside(NamedTuple):
-    """What stood beside the jobs of a page, and how to find it."""
-
-    former: Former
-    completed: frozenset[int]
-    waits: dict[int, Dependents]
-    callbacks: dict[int, Callbacks]
-    checkpoints: dict[int, Checkpoint]
-    functions: dict[int, Function]
-    callers: dict[int, Caller]
-    needless: list[int]  # jobs that are to be cancelled, as what they follow is taken back
-    begun: list[int]  # the same, but they have begun
-    cancelled: set[int]  # replayed jobs that another undo brings back
-
-    @classmethod
-    def of(cls, former: Former, completed: list[int]) -> Beside:
-        waits = {i: row for row in former.waits for i in range(row.first, row.first + row.count)}
-        callbacks = {i: r for r in former.callbacks for i in range(r.first, r.first + r.count)}
-        return cls(
-            former, frozenset(completed), waits, callbacks,
-            {each.job_id: each for each in former.checkpoints},
-            {each.job_id: each for each in former.functions},
-            {each.job_id: each for each in former.callers}, [], [], set(),
-        )  # fmt: skip
 
 
 @reduces(BeginUndo)
@@ -109,7 +80,8 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         if ids := return_blocks(state, former, effects):
             log.count_undone(page.undo_id, len(ids))
             return Undone(ids, [0] * len(ids))
-    return (yield from _one_by_one(state, page, Beside.of(former, command.completed), effects))
+    beside = Beside.of(state, page, former, command.completed)
+    return (yield from _one_by_one(state, page, beside, effects))
 
 
 def _one_by_one(state: State, page: UndoPage, beside: Beside, effects: Effects) -> Steps[Result]:
@@ -189,9 +161,8 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 
 def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects) -> Rejected | None:
     job, tables = letter.job, state.tables
-    waits = job.run_at_ms == lifecycle.FOR_JOBS_MS
-    wait = (tables.dependents.of(job.id) or beside.waits.get(job.id)) if waits else None
-    if refused := _why_gone(state, letter, beside, wait):
+    wait = beside.wait_of(state, job)
+    if refused := why_gone(state, letter, beside):
         return refused
     gone_ms = state.now_ms - letter.finished_ms
     due_ms = job.run_at_ms if job.state != lifecycle.RUNNING else state.now_ms
@@ -235,44 +206,6 @@ def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
     return min(due_ms, state.now_ms)
 
 
-def _why_gone(
-    state: State, letter: DeadJob, beside: Beside, wait: Dependents | None
-) -> Rejected | None:
-    """Why a cancelled job cannot live again."""
-    job, extra, tables = letter.job, letter.job.extra, state.tables
-    if job.id in tables.jobs or job.id in tables.dead:
-        return Rejected.STALE_VERSION
-    if job.id in tables.stopping.by_job:
-        return Rejected.IN_USE
-    if not _can_rejoin(state, job.id, beside):
-        return Rejected.UNDONE
-    if extra is not None:
-        expires_ms = extra.expires_at_ms
-        if (
-            job.state != lifecycle.RUNNING
-            and is_named(expires_ms)
-            and 0 < expires_ms <= state.now_ms
-        ):
-            return Rejected.ENDED
-        if extra.unique_key and not _is_key_free(state, extra, job.id, wait):
-            return Rejected.CONFLICT
-    if wait is not None and tables.dependents.of(job.id) is None and not wait.in_order:
-        over = [each for each in wait.open if each not in tables.jobs]
-        if any(each not in beside.completed for each in over):
-            return Rejected.JOB_OVER
-    return None
-
-
-def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
-    """It may also be with the job before this one, which had to take it back."""
-    if can_hold_again(state, extra, job_id):
-        return True
-    holder = state.tables.uniques[extra.unique_key].job_id
-    if wait is not None and wait.in_order and holder in wait.open:
-        return True
-    return holder == live_before(state, extra.unique_key, job_id)
-
-
 def _is_held_behind(state: State, key: str, job_id: int) -> bool:
     record = state.tables.uniques.get(key)
     return record is not None and record.job_id in state.tables.dependents.behind(job_id)
@@ -309,6 +242,17 @@ def _bound(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
         state.tables.add_run(extra.schedule_id, job.id)
 
 
+def _records_before(function: Function, since_ms: int | None) -> int:
+    """Where its calls were cancelled a moment before it, it forgets that and calls anew."""
+    count = len(function.records)
+    while count and since_ms is not None:
+        last = function.records[count - 1]
+        if last.kind != BROKEN or last.at_ms < since_ms or status_in(last.value) != "cancelled":
+            break
+        count -= 1
+    return count
+
+
 def _give_back(state: State, job_id: int, beside: Beside) -> None:
     """What stood beside the job: it has left the state with it."""
     tables, former = state.tables, beside.former
@@ -326,7 +270,7 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
         function.waits = ()  # the next attempt opens them anew
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
-        repeat(state, job_id, len(function.records))
+        repeat(state, job_id, _records_before(function, beside.since_ms))
     if (caller := beside.callers.get(job_id)) is not None:
         beside.needless.extend(state.tables.undo_log.undos_of(job_id))
         tables.callers.put(caller)
@@ -338,30 +282,6 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
         needless, begun = rejoin(state, job_id, *former.steps[job_id])
         beside.needless.extend(needless)
         beside.begun.extend(begun)
-
-
-def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
-    """Whether the workflow or the function that the job is part of can go on from there."""
-    if job_id in beside.callers:
-        undos = state.tables.undo_log.undos_of(job_id)
-        if not undos or _is_begun(state, undos, beside):
-            return False
-    if job_id not in beside.former.steps:
-        return True
-    flow_id, place = beside.former.steps[job_id]
-    if can_rejoin(state, job_id, flow_id, place):
-        return True
-    flow = state.tables.workflows.by_id.get(flow_id)
-    if flow is not None and flow.undoes and place >= 0:
-        _is_begun(state, undos_of(flow), beside)
-    return False
-
-
-def _is_begun(state: State, undos: Sequence[int], beside: Beside) -> bool:
-    """Whether it is being undone. Then these are named, too."""
-    begun = have_begun(state, undos)
-    beside.begun.extend(begun)
-    return bool(begun)
 
 
 # -- dead letters ----------------------------------------------------------------------------------
@@ -385,15 +305,10 @@ def _replayed_no_more(
 ) -> Rejected | None:
     """A dead letter that was replayed is one again, as if nobody had: nothing follows upon that."""
     job_id, tables = letter.job.id, state.tables
+    if refused := why_replayed_stays(state, letter, beside):
+        return refused
     job = tables.jobs.row(job_id)
-    if job_id in beside.cancelled:
-        return Rejected.FINISHED
-    if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
-        return Rejected.NOT_READY
-    if mark(job) != beside.former.marks.get(job_id):
-        return Rejected.STALE_VERSION
-    if any(watcher.kind != CALLBACKS for watcher in tables.watched.of(job_id)):
-        return Rejected.UNDONE
+    assert job is not None
     effects.jobs_withdrawn.append(job)
     state.timers.release(job)
     extra = job.extra

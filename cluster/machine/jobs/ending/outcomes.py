@@ -58,6 +58,14 @@ def outcome_json(finished: Finished) -> bytes:
     )
 
 
+def status_in(outcome: bytes) -> str:
+    """Of what `outcome_json` has made; "" of anything else."""
+    try:
+        return msgspec.json.decode(outcome, type=JobEnd).status
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return ""
+
+
 def root_cause(finished: Finished) -> str:
     """Why a job that waited for this one does not run. One that was skipped says what it was told
     itself, so the first cause is named however long the chain."""

@@ -1,0 +1,161 @@
+"""Why a job does not become what it was. Nothing here changes the state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from cluster.machine.base.levels import BILLS
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.lines import live_before
+from cluster.machine.jobs.keys.unique import can_hold_again
+from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.jobs.links.urgency import PENDING
+from cluster.machine.results import Rejected
+from cluster.machine.time.shift import is_named
+from cluster.machine.undo.former import Former, mark
+from cluster.machine.undo.rejoining import can_rejoin, have_begun, undos_of
+
+if TYPE_CHECKING:
+    from cluster.machine.durable.callers import Caller
+    from cluster.machine.durable.records import Function
+    from cluster.machine.jobs.checkpoints import Checkpoint
+    from cluster.machine.jobs.dead_letters.table import DeadJob
+    from cluster.machine.jobs.links.tables import Callbacks, Dependents
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job, JobExtra
+    from cluster.machine.undo.log import UndoPage
+
+# Another try may do it.
+NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
+
+
+class Beside(NamedTuple):
+    """What stood beside the jobs of a page, and how to find it."""
+
+    former: Former
+    completed: frozenset[int]
+    called: frozenset[int]
+    since_ms: int | None  # when the cancellation began, if that is what is taken back
+    waits: dict[int, Dependents]
+    callbacks: dict[int, Callbacks]
+    checkpoints: dict[int, Checkpoint]
+    functions: dict[int, Function]
+    callers: dict[int, Caller]
+    needless: list[int]  # jobs that are to be cancelled, as what they follow is taken back
+    begun: list[int]  # the same, but they have begun
+    cancelled: set[int]  # replayed jobs that another undo brings back
+
+    @classmethod
+    def of(cls, state: State, page: UndoPage, former: Former, completed: list[int]) -> Beside:
+        is_told = page.kind == "cancelled" and state.level >= BILLS
+        since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_told else None
+        waits = {i: row for row in former.waits for i in range(row.first, row.first + row.count)}
+        callbacks = {i: r for r in former.callbacks for i in range(r.first, r.first + r.count)}
+        return cls(
+            former, frozenset(completed), frozenset(former.called), since_ms, waits, callbacks,
+            {each.job_id: each for each in former.checkpoints},
+            {each.job_id: each for each in former.functions},
+            {each.job_id: each for each in former.callers}, [], [], set(),
+        )  # fmt: skip
+
+    def wait_of(self, state: State, job: Job) -> Dependents | None:
+        """The row by which a cancelled job had waited for others."""
+        if job.run_at_ms != lifecycle.FOR_JOBS_MS:
+            return None
+        return state.tables.dependents.of(job.id) or self.waits.get(job.id)
+
+
+def can_foresee(pages: Sequence[UndoPage]) -> bool:
+    """Not where jobs that followed were cancelled, too: they look as if they had begun."""
+    return not any(page.kind == "cancelled" and page.first > page.undo_id for page in pages)
+
+
+def foreseen(state: State, page: UndoPage) -> dict[int, int]:
+    """The jobs that an undo of this page would name, and why, as far as that is known before."""
+    if page.kind == "followed":
+        return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
+    if page.kind not in ("cancelled", "replayed"):
+        return {}
+    former, why = page.former(), why_gone if page.kind == "cancelled" else why_replayed_stays
+    beside = Beside.of(state, page, former, [])
+    codes = {each.job.id: why(state, each, beside) for each in former.jobs()}
+    return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
+
+
+def why_gone(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+    """Why a cancelled job cannot live again."""
+    job, extra, tables = letter.job, letter.job.extra, state.tables
+    if job.id in tables.jobs or job.id in tables.dead:
+        return Rejected.STALE_VERSION
+    if job.id in beside.called:  # it would run for nobody, beside what undoes the other calls
+        return Rejected.CALLED
+    wait = beside.wait_of(state, job)
+    if job.id in tables.stopping.by_job:
+        return Rejected.IN_USE
+    if not _can_rejoin(state, job.id, beside):
+        return Rejected.UNDONE
+    if extra is not None:
+        expires_ms = extra.expires_at_ms
+        if (
+            job.state != lifecycle.RUNNING
+            and is_named(expires_ms)
+            and 0 < expires_ms <= state.now_ms
+        ):
+            return Rejected.ENDED
+        if extra.unique_key and not _is_key_free(state, extra, job.id, wait):
+            return Rejected.CONFLICT
+    if wait is not None and tables.dependents.of(job.id) is None and not wait.in_order:
+        over = [each for each in wait.open if each not in tables.jobs]
+        if any(each not in beside.completed for each in over):
+            return Rejected.JOB_OVER
+    return None
+
+
+def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
+    """It may also be with the job before this one, which had to take it back."""
+    if can_hold_again(state, extra, job_id):
+        return True
+    holder = state.tables.uniques[extra.unique_key].job_id
+    if wait is not None and wait.in_order and holder in wait.open:
+        return True
+    return holder == live_before(state, extra.unique_key, job_id)
+
+
+def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
+    """Whether the workflow or the function that the job is part of can go on from there."""
+    if job_id in beside.callers:
+        undos = state.tables.undo_log.undos_of(job_id)
+        if not undos or _is_begun(state, undos, beside):
+            return False
+    if job_id not in beside.former.steps:
+        return True
+    flow_id, place = beside.former.steps[job_id]
+    if can_rejoin(state, job_id, flow_id, place):
+        return True
+    flow = state.tables.workflows.by_id.get(flow_id)
+    if flow is not None and flow.undoes and place >= 0:
+        _is_begun(state, undos_of(flow), beside)
+    return False
+
+
+def _is_begun(state: State, undos: Sequence[int], beside: Beside) -> bool:
+    """Whether it is being undone. Then these are named, too."""
+    begun = have_begun(state, undos)
+    beside.begun.extend(begun)
+    return bool(begun)
+
+
+def why_replayed_stays(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+    """Why a job that was replayed does not become a dead letter again."""
+    job_id, tables = letter.job.id, state.tables
+    job = tables.jobs.row(job_id)
+    if job_id in beside.cancelled:
+        return Rejected.FINISHED
+    if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
+        return Rejected.NOT_READY
+    if mark(job) != beside.former.marks.get(job_id):
+        return Rejected.STALE_VERSION
+    if any(watcher.kind != CALLBACKS for watcher in tables.watched.of(job_id)):
+        return Rejected.UNDONE
+    return None
