@@ -89,6 +89,7 @@ class Cluster:
         self._changed_s = self._upset_s = 0.0  # when the log changed last, and the cast
         self._entries = 0
         self._cast = (0, 0, 0, 0)
+        self._is_stopped = False
         loop.clock.next_s = self._next_s
         loop.clock.is_steady = self._is_steady
         loop.clock.on_leap.append(self._leapt)
@@ -179,16 +180,31 @@ class Cluster:
         variables = Process("").context
         variables.run(PROCESS.set, None)
         variables.run(LIVES.set, True)
-        variables.run(self.loop.call_later, seconds, call, *arguments)
+        variables.run(self.loop.call_later, seconds, self._unless_stopped, call, *arguments)
 
-    def close(self) -> None:
-        """All processes end."""
+    def _unless_stopped(self, call: Callable[..., object], *arguments: Any) -> None:
+        if not self._is_stopped:
+            call(*arguments)
+
+    def stop(self) -> None:
+        """All processes end, and none begins any more."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        self.loop.clock.next_s = lambda: NEVER
+        self.loop.clock.is_steady = lambda: True
+        self.loop.clock.on_leap.remove(self._leapt)
         with ExitStack() as stack:
-            stack.callback(self.loop.threads.close)
-            stack.callback(self.turns.close)
             processes = [worker.process for worker in self.workers.values()]
             for process in (*processes, *(node.process for node in self.nodes.values())):
                 stack.callback(process.kill)
+
+    def close(self) -> None:
+        """Threads and files end, too."""
+        with ExitStack() as stack:
+            stack.callback(self.loop.threads.close)
+            stack.callback(self.turns.close)
+            stack.callback(self.stop)
             for history in self._histories:
                 stack.callback(history._writer_store.close)
 
@@ -223,6 +239,8 @@ class Cluster:
             self._cast, self._upset_s = cast, now_s
         if len(ledger.entries) != self._entries:
             self._entries, self._changed_s = len(ledger.entries), now_s
+        if not self.loop.network.is_calm():
+            return False
         if now_s - max(self._changed_s, self._upset_s) > PATIENCE_S:
             return True
         if now_s - self._upset_s < UPSET_S:

@@ -7,6 +7,8 @@ import contextvars
 import errno
 import socket
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .processes import PROCESS, Process
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from .running_loop import SimulatedLoop
 
 PORTS_FROM = 40_000
+UNANSWERED_S = 65.0  # by then every request of a client or a worker has run out of time
 HOSTS = {"localhost": "127.0.0.1", "": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::1": "127.0.0.1"}
 
 NO_NETWORK = "a simulation has no network"
@@ -41,6 +44,7 @@ class Network:
         self._listening: dict[Address, Listener] = {}
         self._dialled: dict[int, Address] = {}  # by the descriptor of a socket that is not used
         self._next_port = PORTS_FROM
+        self._unanswered: dict[Line, float] = {}  # callers behind a cut, and until when they count
         self.is_cut: Callable[[Process | None, Process | None], bool] = lambda one, other: False
 
     def find(self, host: Any, port: Any) -> list[Any]:
@@ -85,6 +89,7 @@ class Network:
         here.other, there.other = there, here
         protocol = factory()
         here.begin(protocol)
+        here.is_caller = True
         listener.context.copy().run(lambda: there.begin(listener.factory()))
         return here, protocol
 
@@ -93,6 +98,19 @@ class Network:
         if listener is None or self.is_cut(PROCESS.get(), listener.context.get(PROCESS)):
             return None
         return listener
+
+    def miss(self, caller: Line) -> None:
+        """Its request, or the answer to it, does not get through a cut."""
+        self._unanswered.setdefault(caller, self._loop.clock.awake_s + UNANSWERED_S)
+
+    def is_calm(self) -> bool:
+        """False while only its timeout can end a request, as that stands still during a leap."""
+        if not self._unanswered:
+            return True
+        self._unanswered = {
+            line: until_s for line, until_s in self._unanswered.items() if not line.is_closing()
+        }
+        return max(self._unanswered.values(), default=0.0) <= self._loop.clock.awake_s
 
     def close(self, address: Address) -> None:
         self._listening.pop(address, None)
@@ -150,6 +168,7 @@ class Line(asyncio.Transport):
     """One end of a connection. What it writes is read by the other in the loop's next turn."""
 
     other: Line
+    is_caller = False  # it is the end that has opened the connection
 
     def __init__(self, loop: SimulatedLoop, context: contextvars.Context, address: Address) -> None:
         super().__init__({"socket": Socket(address), "peername": address, "sockname": address})
@@ -181,7 +200,11 @@ class Line(asyncio.Transport):
 
     def _read(self) -> None:
         self._is_due = False
-        if self._is_held or self._is_lost or self.is_cut:
+        if self._is_held or self._is_lost:
+            return
+        if self.is_cut:
+            if self._arriving:
+                self._loop.network.miss(self if self.is_caller else self.other)
             return
         if self._arriving:
             data = b"".join(self._arriving)
@@ -250,11 +273,19 @@ class Line(asyncio.Transport):
         if not self._is_lost:
             self._is_closing = True
             error = ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
-            self._loop.call_soon(self._lose, error, context=self._context)
+            lose = partial(self._loop.call_soon, self._lose, error, context=self._context)
+            if self._is_due:  # as with sockets, who is woken by the last data has his turn first
+                self._loop.call_soon(lose, context=self._context)
+            else:
+                lose()
 
     def _die(self) -> None:
         self._is_lost = self._is_closing = True
         self.other._break()
+        # Others may have it from a shared pool, and would wait for ever for its answer or its end.
+        if self.is_caller:
+            with suppress(Exception):  # the code around it has ended in the middle of its work
+                self._context.copy().run(self._protocol.connection_lost, None)
 
     def _lose(self, error: Exception | None) -> None:
         if self._is_lost:

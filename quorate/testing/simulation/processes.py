@@ -54,6 +54,7 @@ class Process:
         """It is never heard of again."""
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         asyncio._unregister_task(task)  # nobody may cancel it later
+        task.get_loop().clock.killed[task] = self.name  # type: ignore[attr-defined]
         if (work := task.get_coro()) is not None:
             with suppress(BaseException):  # code that awaits while it ends
                 variables.run(work.close)
@@ -80,11 +81,24 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar(
 LIVES: contextvars.ContextVar[bool] = contextvars.ContextVar("simulated_lives", default=True)
 
 
-def inherited(variables: contextvars.Context | None) -> contextvars.Context | None:
-    """Whoever begins something without any variables stays in his process."""
+def inherited(
+    variables: contextvars.Context | None, callback: object = None
+) -> contextvars.Context | None:
+    """Whoever begins something without any variables stays in his process. To wake a task is not to
+    begin it: one without variables is older than the simulation, and so it is the test's."""
     if variables is not None and not variables:
-        variables.run(PROCESS.set, PROCESS.get())
+        is_woken = isinstance(getattr(callback, "__self__", None), asyncio.Task)
+        variables.run(PROCESS.set, None if is_woken else PROCESS.get())
     return variables
+
+
+def call_as(process: Process | None, call: Callable[[], T]) -> T:
+    """In a thread that serves many processes, a call dies with the one that has made it."""
+    token = PROCESS.set(process)
+    try:
+        return call()
+    finally:
+        PROCESS.reset(token)
 
 
 def own_task(

@@ -17,10 +17,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from .network import Network
-from .processes import LIVES, PROCESS, inherited, own_task
+from .processes import LIVES, PROCESS, call_as, inherited, own_task
 
 if TYPE_CHECKING:
     from .stepped_threads import SteppedThreads
@@ -61,7 +61,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.Handle:
-        context = contextvars.copy_context() if context is None else inherited(context)
+        context = contextvars.copy_context() if context is None else inherited(context, callback)
         handle = asyncio.Handle(callback, args, self, context)
         process = context.get(PROCESS)
         if process is not None and process.is_dead:
@@ -105,7 +105,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):
                 return asyncio.wrap_future(executor.submit(call), loop=self)
-            return self.threads.run(call)
+            return self.threads.run(partial(call_as, PROCESS.get(), call))
         future = self.create_future()
         try:
             future.set_result(func(*args))
@@ -188,6 +188,7 @@ class Passing:
             Timers(),
         )  # the latter of code that lives through all time
         self.of_test: WeakSet[asyncio.Task[Any]] = WeakSet()  # tasks of no simulated process
+        self.killed: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()  # with whom
         self.turns = self.leaps = 0
         self.next_s: Callable[[], float] = lambda: NEVER  # until the cluster has something to do
         self.is_steady: Callable[[], bool] = lambda: True

@@ -9,10 +9,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from ...executors.thread_call import ThreadStopped
+from . import Stuck
 from .running_loop import TURNS
 
 if TYPE_CHECKING:
@@ -31,7 +33,8 @@ class Stalls:
 
     def __init__(self, loop: SimulatedLoop, turns: Turns, test: asyncio.Task[Any]) -> None:
         self.why = ""
-        self._is_told = False
+        self._cancels = 0
+        self._cancelled_in = -1  # a turn of the loop
         self._loop = loop
         self._turns = turns
         self._test = test
@@ -42,7 +45,7 @@ class Stalls:
         self._before: Any = None
 
     def begin(self) -> None:
-        self._loop.clock.on_stuck = self.stop
+        self._loop.clock.on_stuck = self.insist
         self._loop.clock.on_leap.append(self._look_at_test)
         self._turns.on_wait = self._look_at_function
         is_main = threading.current_thread() is threading.main_thread()
@@ -59,8 +62,21 @@ class Stalls:
         """The test gets a `Stuck`."""
         if not self.why:
             turning = self._turning() if why == TURNS else ""
-            self.why = f"{why}{turning}\n  the test waits here: {_told(_awaited(self._test))}"
+            where = _told(_awaited(self._test))
+            self.why = f"{why}{turning}\n  the test waits here: {where}{self._died()}"
             self._cancel()
+
+    def insist(self, why: str) -> None:
+        """As `stop`, and once more for a test that is stuck again while it cleans up."""
+        if not self.why:
+            self.stop(why)
+        elif self._cancelled_in != self._loop.clock.turns:
+            self._cancel()
+
+    def _died(self) -> str:
+        waiter = self._test._fut_waiter  # type: ignore[attr-defined]
+        name = None if waiter is None else self._loop.clock.killed.get(waiter)
+        return "" if name is None else f"\n  that task has died with {name}"
 
     def _turning(self) -> str:
         """Whose turn it is."""
@@ -71,18 +87,31 @@ class Stalls:
         return ""
 
     def _cancel(self) -> None:
-        """Once, and not after the signal has ended the test."""
-        if not self._is_told:
-            self._is_told = True
+        """Not after the signal has ended the test."""
+        if self.why:
+            self._cancels += 1
+            self._cancelled_in = self._loop.clock.turns
             self._test.cancel()
+            # A cancellation is passed on to the task that is awaited, and a dead one never ends.
+            for task in [*self._loop.clock.killed]:
+                asyncio.Future.cancel(task)
 
-    def caught(self) -> bool:
-        """Whether it is this that has ended the test."""
-        if self.why and not self._is_told:
-            self._is_told = True
-        elif self.why:
-            self._test.uncancel()
-        return bool(self.why)
+    @contextmanager
+    def raising(self, note: Callable[[], str]) -> Iterator[None]:
+        """Raises Stuck if it is this that has ended the block."""
+        try:
+            yield
+        except (asyncio.CancelledError, ThreadStopped):
+            if not self.why:
+                raise
+            why, self.why = self.why, ""
+            while self._cancels:
+                self._cancels -= 1
+                self._test.uncancel()
+            raise Stuck(f"{why}\n{note()}") from None
+        except Exception as error:
+            error.add_note(note())
+            raise
 
     # -- time passes, and the test does nothing ----------------------------------------------------
 
@@ -98,7 +127,7 @@ class Stalls:
             if not task.done()
         }
         if waiters == self._waiters and not any(id(each) in timed for each in waiters.values()):
-            self.stop("the test has waited two years for one thing while all else went on")
+            self.insist("the test has waited two years for one thing while all else went on")
         self._waiters = waiters
 
     # -- time does not pass ------------------------------------------------------------------------

@@ -11,11 +11,8 @@ import random
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
-
-import aiohttp
 
 from ...application import django_connections
 from ...durable import plain
@@ -23,10 +20,10 @@ from ...errors import NonRetryable
 from ...transport import Transport
 from ...watchers import WATCHERS
 from .clocks import virtual_time
-from .mocked import NODES, reach_nodes
+from .mocked import NODES
 from .network import NO_NETWORK, NoNetwork
-from .processes import PROCESS
 from .replacing import replace
+from .shared import clients_apart, known_sessions
 from .stepped_threads import SteppedQueue, Turns
 from .user_threads import stepped_threads
 
@@ -38,7 +35,6 @@ ELSEWHERE = (
     "given: declare all tasks with that one, ask by its `client`, or keep what another one submits "
     "with quorate.testing.submitted(other)"
 )
-KEPT_S = 1e9  # connections, as most of the time in which one is idle is leapt over
 
 
 @contextmanager
@@ -68,7 +64,8 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
             stack, plain, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
         )  # fmt: skip
-        replace(stack, aiohttp.ClientSession, "__init__", _known_session())
+        clients_apart(stack, turns.loop)
+        known_sessions(stack)
         connect = socket.socket.connect
 
         def refuse(sock: socket.socket, address: Any) -> None:
@@ -106,20 +103,3 @@ def _asks_only_here(turns: Turns) -> Callable[..., Any]:
         return outcome
 
     return told
-
-
-def _known_session() -> Callable[..., None]:
-    """Sessions of a process that is killed are never closed, and aiohttp would complain later."""
-    begin = aiohttp.ClientSession.__init__
-
-    def init(self: aiohttp.ClientSession, *args: Any, **options: Any) -> None:
-        begin(self, *args, **options)
-        reach_nodes(self)
-        process, connector = PROCESS.get(), self.connector
-        if isinstance(connector, aiohttp.TCPConnector):
-            connector._keepalive_timeout = KEPT_S
-        if process is not None and connector is not None:
-            process.on_kill[self.detach] = None
-            process.on_kill[partial(setattr, connector, "_closed", True)] = None
-
-    return init

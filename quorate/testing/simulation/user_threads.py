@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from ...executors.job_threads import JobThread
 from ...executors.thread_call import ThreadStopped
-from .processes import LIVES, PROCESS
+from .processes import LIVES, PROCESS, Process, call_as
 from .replacing import replace
 from .stepped_threads import Baton
 
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from .stepped_threads import Turns
 
 BLOCKED_S = 10.0  # in real time
+Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
 
 
 def stepped_threads(stack: ExitStack, turns: Turns) -> None:
@@ -149,7 +150,7 @@ def _stepped_join(
 
 
 class PoolThread(Thread):
-    """Of a ThreadPoolExecutor."""
+    """Of a ThreadPoolExecutor, which all processes may share: it belongs to none of them."""
 
 
 class Calls:
@@ -161,17 +162,18 @@ class Calls:
         else:
             self._pool = pool._initializer, pool._initargs
         self._free = pool._max_workers
-        self._waiting: deque[tuple[concurrent.futures.Future[Any], Callable[[], Any]]] = deque()
+        self._waiting: deque[Call] = deque()
         self.left: set[concurrent.futures.Future[Any]] = set()
 
     def add(self, call: Callable[[], Any]) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()
         self.left.add(future)
         future.add_done_callback(self.left.discard)
-        self._waiting.append((future, call))
+        self._waiting.append((future, call, PROCESS.get()))
         if self._free:
             self._free -= 1
-            PoolThread(target=self._work, daemon=True).start()
+            # Its first turn has to come also if the caller is killed before that.
+            call_as(None, PoolThread(target=self._work, daemon=True).start)
         return future
 
     def _work(self) -> None:
@@ -180,18 +182,25 @@ class Calls:
             if begin is not None:
                 begin(*arguments)
             while self._waiting:
-                future, call = self._waiting.popleft()
+                future, call, process = self._waiting.popleft()
+                if process is not None and process.is_dead:
+                    future.cancel()
                 if future.set_running_or_notify_cancel():
-                    _answer(future, call)
+                    _answer(future, call, process)
         finally:
             self._free += 1
 
 
-def _answer(future: concurrent.futures.Future[Any], call: Callable[[], Any]) -> None:
+def _answer(
+    future: concurrent.futures.Future[Any], call: Callable[[], Any], process: Process | None
+) -> None:
     try:
-        value = call()
+        value = call_as(process, call)
     except ThreadStopped:
-        raise
+        if process is None or not process.is_dead:
+            raise
+        # The thread goes on for others, and whoever shuts the pool down does not wait for this.
+        call_as(process, partial(future.set_exception, concurrent.futures.CancelledError()))
     except BaseException as error:  # whoever waits for it gets it
         future.set_exception(error)
     else:

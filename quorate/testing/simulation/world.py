@@ -17,9 +17,7 @@ import msgspec
 from cluster.machine.jobs import lifecycle
 
 from ...durations import Duration, to_seconds
-from ...executors.thread_call import ThreadStopped
 from ...wire.parsing.origins import split_origin
-from . import Stuck
 from .cluster import Cluster
 from .node import WorldClock
 from .pace import Pace
@@ -34,7 +32,8 @@ if TYPE_CHECKING:
     from ...app import Scheduler
 
 TOLD = 20  # lines of the story, in a failure
-BEGIN_S = 120.0
+BEGIN_S = END_S = 120.0
+NOT_CLOSED = "the block has ended, but the application's client does not close"
 PAUSE_S_MAX = 600.0  # between two looks whether all is done
 STRIKE_S = (0.0, 0.001, 0.01, 0.1, 1.0, 60.0)  # after a job has begun
 
@@ -234,18 +233,17 @@ async def simulate(
         stack.callback(delattr, app, "sync_parts")
         client = app.client
         try:
-            cluster.start()
-            async with asyncio.timeout(BEGIN_S):
-                while not cluster.is_up():  # noqa: ASYNC110  (no time passes)
-                    await asyncio.sleep(0.05)
-            world.plan(faults)
-            yield world
-        except (asyncio.CancelledError, ThreadStopped):
-            if not stalls.caught():
-                raise
-            raise Stuck(f"{stalls.why}\n{world.note()}") from None
-        except Exception as error:
-            error.add_note(world.note())
-            raise
+            with stalls.raising(world.note):
+                cluster.start()
+                async with asyncio.timeout(BEGIN_S):
+                    while not cluster.is_up():  # noqa: ASYNC110  (no time passes)
+                        await asyncio.sleep(0.05)
+                world.plan(faults)
+                yield world
         finally:
-            await client.close()
+            cluster.stop()  # first, or schedules would go on firing with a client that is closed
+            stack.callback(loop.call_later(END_S, stalls.insist, NOT_CLOSED).cancel)
+            with stalls.raising(world.note):
+                await client.close()
+                if app.client is not client:  # `app.close()` has made another one
+                    await app.client.close()
