@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import aiohttp
+from aiohttp.connector import Connection
 
 from ...connection.loops import PerLoop
 from .mocked import reach_nodes
@@ -74,6 +75,25 @@ def known_sessions(stack: ExitStack) -> None:
             process.on_kill[partial(leave, self)] = None
 
     replace(stack, aiohttp.ClientSession, "__init__", init)
+    _known_connections(stack)
+
+
+def _known_connections(stack: ExitStack) -> None:
+    """One that a killed process was using goes back to its session, or aiohttp would complain of it
+    whenever the garbage is collected."""
+    begin = Connection.__init__
+
+    def init(self: Connection, *args: Any, **options: Any) -> None:
+        begin(self, *args, **options)
+        if (process := PROCESS.get()) is not None:
+            process.on_kill[self.close] = None
+            self.add_callback(partial(_forget, process, self))
+
+    replace(stack, Connection, "__init__", init)
+
+
+def _forget(process: Process, connection: Connection) -> None:
+    process.on_kill.pop(connection.close, None)
 
 
 def _abandon(sessions: list[aiohttp.ClientSession]) -> None:
