@@ -50,16 +50,19 @@ function Needs({ found, isNew }) {
     ${!isWhole && found.length > SHOWN && html`<button class="quiet" onClick=${() => setWhole(true)}>${count(found.length - SHOWN)} more</button>`}`;
 }
 
-const FORECAST_HOURS = 12;
-const AHEAD_SECONDS = { hour: 1200, days: FORECAST_HOURS * 3600 };
+const FORECAST_HOURS = { hour: 0.4, days: 12 };
+const AHEAD_SECONDS = { hour: 1200, days: 12 * 3600 };
 
-/** What waited, and what will: the forecast has fewer steps than the past. */
+/** What waited, and what will. A forecast has a hundred steps however far it goes, so it is asked
+ * for little more than is drawn; and it is older than the counts, so it is placed by its own time. */
 function Waiting({ data, span }) {
-  const { data: forecast } = usePoll(`/v1/forecast?hours=${FORECAST_HOURS}`, 120_000, "local");
+  const { data: forecast } = usePoll(`/v1/forecast?hours=${FORECAST_HOURS[span]}`, 120_000, "local");
   const waiting = forecast?.waiting || [];
   const ahead = waiting.length ? AHEAD_SECONDS[span] / data.step_seconds : 0;
   const valueIn = (steps) => {
-    const at = ((steps * data.step_seconds) / (FORECAST_HOURS * 3600)) * (waiting.length - 1);
+    const [from, until] = [forecast.at, forecast.until].map(Date.parse);
+    const part = (Date.parse(data.at) + steps * data.step_seconds * 1000 - from) / (until - from);
+    const at = Math.min(Math.max(part, 0), 1) * (waiting.length - 1);
     const [before, after] = [waiting[Math.floor(at)], waiting[Math.ceil(at)]];
     return before + (after - before) * (at % 1);
   };
