@@ -15,6 +15,7 @@ from chaos.sim.node import SimNode
 from chaos.sim.world import World
 from cluster.actors.dispatch.assigned import Assigned
 from cluster.actors.forecast.forecasts import Past, read_past
+from cluster.actors.forecast.offspring import live_runs
 from cluster.actors.services import AttemptError
 from cluster.history.ended import Ended
 from cluster.history.store import Store
@@ -133,7 +134,7 @@ class Day:
         self._write(self.node.raft.applied_index)
         while self._upkeep.step():
             pass
-        return read_past(self._store, self.node.raft.now_ms)
+        return read_past(self._store, self.node.raft.now_ms, live_runs(self.node.raft.state))
 
     def close(self) -> None:
         self._upkeep.close()

@@ -156,7 +156,7 @@ def _run(told: RunTold) -> wire.RunForecast:
     if told.waits_for:
         unsure.append(told.waits_for)
     elif is_known and (told.end_ms is not None or told.in_time is False):
-        unsure += told.few
+        unsure += [*told.guesses, *told.few]
     return wire.RunForecast(
         told.what, shown(told.name), _time(told.start_ms),
         _time(told.end_ms) if is_known else None,
@@ -180,6 +180,8 @@ def _assumed(told: Told) -> list[str]:
         found.append("in each hour as many new jobs come as in the same hour of the last two days")
     else:
         found.append("no new jobs come but those of schedules: less than a day is known")
+    if any(each.what == "schedule" for each in told.runs):
+        found.append("a run waits only for what it calls, or submits with its id first in the key")
     if told.is_cut:
         found.append("there are too many schedules and workflows: some were left out")
     return found

@@ -71,6 +71,18 @@ def run_ids(
     return [job_id for (job_id,) in db.execute(sql, (*arguments, *numbers))]
 
 
+def run_ids_between(db: sqlite3.Connection, first_id: int, last_id: int) -> list[int]:
+    """Ids of finished runs of any schedule."""
+    sql = "SELECT json_group_array(job_id) FROM run WHERE job_id BETWEEN ? AND ?"
+    return msgspec.json.decode(db.execute(sql, (first_id, last_id)).fetchone()[0], type=list[int])
+
+
+def next_schedule(db: sqlite3.Connection, after: str) -> str:
+    """The first schedule behind this name that has a finished run; "" if there is none."""
+    sql = "SELECT min(schedule_id) FROM run WHERE schedule_id > ?"
+    return db.execute(sql, (after,)).fetchone()[0] or ""
+
+
 def events(
     db: sqlite3.Connection, schedule_id: str, before_seq: int, limit: int
 ) -> list[PastEvent]:

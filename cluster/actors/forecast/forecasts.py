@@ -22,6 +22,7 @@ import msgspec
 
 from cluster.actors.forecast.arrivals import Lane
 from cluster.actors.forecast.left_out import UnknownNameError, require_known
+from cluster.actors.forecast.offspring import Traces, live_runs, read_traces
 from cluster.actors.forecast.seen import seen
 from cluster.actors.forecast.shifts import Shifts
 from cluster.actors.forecast.sight import look
@@ -72,6 +73,7 @@ class Past(NamedTuple):
     days: list[Stored]
     priorities: Mapping[Lane, int]
     crews: Sequence[Count] = ()
+    traces: Traces = Traces()
 
 
 def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
@@ -81,15 +83,16 @@ def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
     usual = Usual(past.hours, past.days, now_ms)
     require_known(state, usual, question.without, question.viewer)
     horizon_ms, without = question.horizon_ms, question.without
-    sight = look(state, usual, force, now_ms, horizon_ms, without, past.priorities)
+    sight = look(state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces)
     return seen(tell(sight, now_ms), question.viewer)
 
 
-def read_past(store: Store, now_ms: int) -> Past:
-    """In a thread that may read the history."""
+def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Past:
+    """In a thread that may read the history. `live` are the runs of schedules that go on."""
     hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
     days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
-    return Past(hours, days, _priorities(store, hours), crews.read(store.db))
+    traces = read_traces(store, live)
+    return Past(hours, days, _priorities(store, hours), crews.read(store.db), traces)
 
 
 def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
@@ -152,7 +155,8 @@ class Forecasts:
     async def _make(self, question: Question, raft: RaftState, history: History) -> Told:
         clock = asyncio.get_running_loop().time
         begun_s = clock()
-        past = await history.search(partial(read_past, now_ms=raft.now_ms))
+        live = live_runs(raft.state)
+        past = await history.search(partial(read_past, now_ms=raft.now_ms, live=live))
         await raft.before_fork()
         told = await _in_child(raft.state, past, raft.now_ms, question)
         while len(self._made) >= KEPT_MAX:

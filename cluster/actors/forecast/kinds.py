@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.forecast.crowds import PLAIN, Apart, Crowds, lock
 from cluster.actors.forecast.usual import SAMPLES, Habit, Usual
@@ -31,6 +33,7 @@ class Kinds:
         self._room.has_new_tenants()
         self._takes_turns = self._room.has_weights or bool(self._room.tenants)
         self._known: dict[tuple[str, str, float, Apart], int] = {}
+        self._lasting: dict[tuple[int, float], int] = {}
         self._subjects: dict[Subject, int] = {}
         self._crowds = Crowds(state, {})
         self._turns: dict[tuple[str, str], int] = {}
@@ -58,6 +61,16 @@ class Kinds:
             self._known[key] = len(self.all)
             self.all.append(self._new(*key))
         return self._known[key]
+
+    def lasting(self, kind: int, run_ms: float) -> int:
+        """The same kind, but its jobs run for just so long."""
+        if (kind, run_ms) not in self._lasting:
+            self._lasting[kind, run_ms] = len(self.all)
+            self.all.append(replace(self.all[kind], runs_ms=(max(run_ms, 1.0),), again=0.0))
+        return self._lasting[kind, run_ms]
+
+    def tenant_of(self, queue: str) -> str:
+        return self._room.tenant_of(queue)
 
     def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
         tables, force = self._state.tables, self._force

@@ -26,7 +26,9 @@ RUNS_MIN = 2  # of each
 
 class Named(Struct):
     """Whose end is told. Times as in an outlook; `due_ms`: when it must have ended. `queues` are
-    all that it needs; `waits_for`: why nobody can know its end."""
+    all that it needs; `waits_for`: why nobody can know its end. The run of a schedule has a
+    `job_id` once it is there, `needs` the queues of what it waits for, and may rest on `guesses`
+    about that."""
 
     what: Literal["schedule", "workflow"]
     name: str
@@ -35,6 +37,9 @@ class Named(Struct):
     start_ms: float
     due_ms: float | None = None
     waits_for: str = ""
+    job_id: int = 0
+    needs: tuple[str, ...] = ()
+    guesses: tuple[str, ...] = ()
 
 
 class Parts:
@@ -45,6 +50,7 @@ class Parts:
         self._now_ms, self._horizon_ms = now_ms, horizon_ms
         self.all: list[Part] = []
         self.named: list[Named] = []
+        self.workflows: dict[int, Named] = {}  # by id
         self.of_job: dict[int, int] = {}
         self._ranges: list[tuple[int, int, int]] = []  # first, behind the last, part
         self.more: list[tuple[int, float, float]] = []  # kind, first, every: runs without a part
@@ -82,6 +88,21 @@ class Parts:
             found = self.of_job[job_id] = self.add(Part())
         return found
 
+    def watch_all(self, job_ids: list[int]) -> set[int]:
+        """The parts of many jobs; those that have none get one together."""
+        parts = {job_id: self.find(job_id) for job_id in sorted(job_ids)}
+        found, ranges = {*parts.values()} - {-1}, list[list[int]]()
+        for job_id in (job_id for job_id, part in parts.items() if part < 0):
+            if ranges and ranges[-1][1] == job_id:
+                ranges[-1][1] += 1
+            else:
+                ranges.append([job_id, job_id + 1])
+        if ranges:
+            found.add(number := self.add(Part()))
+            self._ranges += [(first, end, number) for first, end in ranges]
+            self._ranges.sort()
+        return found
+
     # -- schedules -------------------------------------------------------------------------------
 
     def read_schedules(self, without: Container[tuple[str, str]]) -> None:
@@ -104,6 +125,7 @@ class Parts:
         if row.last_job_id and self._state.tables.jobs.get(row.last_job_id) is not None:
             next_ms = fires_ms[0] - now_ms if fires_ms else None
             self._name_run(row, self._watch(row.last_job_id), row.last_fire_ms - now_ms, next_ms)
+            self.named[-1].job_id = row.last_job_id
         for place, fire_ms in enumerate(fires_ms):
             due_ms = fire_ms - now_ms
             if due_ms >= self._horizon_ms:
@@ -173,7 +195,10 @@ class Parts:
         due_ms = flow.deadline_ms - self._now_ms if flow.deadline_ms else None
         start_ms = flow.created_ms - self._now_ms
         name = flow.name or str(flow.id)
-        self.named.append(Named("workflow", name, queues, whole, start_ms, due_ms, waits_for))
+        self.workflows[flow.id] = Named(
+            "workflow", name, queues, whole, start_ms, due_ms, waits_for
+        )
+        self.named.append(self.workflows[flow.id])
 
     def _read_wait(self, plan: StepPlan, step: Step, part: Part) -> str:
         wait = plan.wait

@@ -11,6 +11,7 @@ from cluster.actors.forecast.telling import QueueTold, Told
 from cluster.actors.forecast.workforce import Viewer
 
 LISTED_MAX = 1_000  # queues, and runs of schedules and workflows
+ELSEWHERE = "too little is known of the jobs that it waits for"
 
 
 def seen(told: Told, viewer: Viewer) -> Told:
@@ -18,6 +19,9 @@ def seen(told: Told, viewer: Viewer) -> Told:
     sees = viewer.sees
     queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
     runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
+    for run in runs:
+        if sees is not None and not all(map(sees.have, run.needs)):  # these would name their tasks
+            run.unknown, run.few = [ELSEWHERE] if run.unknown else [], []
     waits = [0] * max((len(each.waits) for each in queues), default=0)
     for each in queues:
         waits = [*map(add, waits, map(add, each.waits, each.delayed))]

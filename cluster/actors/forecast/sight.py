@@ -13,10 +13,12 @@ from itertools import pairwise
 from msgspec import Struct
 
 from cluster.actors.forecast.arrivals import HOUR, STEP_MS, Lane
+from cluster.actors.forecast.awaiting import Awaiting
 from cluster.actors.forecast.crowds import PLAIN, Apart
 from cluster.actors.forecast.kinds import Kinds
 from cluster.actors.forecast.left_out import leaves_out
 from cluster.actors.forecast.mix import Mix
+from cluster.actors.forecast.offspring import Traces
 from cluster.actors.forecast.parts import Named, Parts
 from cluster.actors.forecast.usual import Usual
 from cluster.actors.forecast.workforce import Workforce
@@ -63,6 +65,7 @@ class _Reader:
         self._now_ms, self._horizon_ms, self._without = now_ms, horizon_ms, without
         self.kinds = Kinds(state, force, usual, now_ms)
         self.parts = Parts(state, self.kinds, now_ms, horizon_ms)
+        self._awaiting = Awaiting(state, self.kinds, self.parts, now_ms, without)
         self._moment_ms = max(horizon_ms / MOMENTS, 1.0)
         self._specs: dict[int, SpecRow] = {}
         self._aparts: dict[int, Apart] = {}
@@ -81,13 +84,16 @@ class _Reader:
         self.lots: list[Lot] = []
         self.later: dict[str, dict[float, int]] = {}
 
-    def read(self) -> None:
+    def read(self, priorities: Mapping[Lane, int], traces: Traces) -> None:
         parts, tables = self.parts, self._state.tables
         for spec in tables.specs:
             self.kinds.learn_priority(spec.queue, spec.name, spec.priority)
         parts.read_schedules(self._without)
         parts.read_workflows()
         parts.read_dependents()
+        for lane, priority in priorities.items():
+            self.kinds.learn_priority(*lane, priority)
+        self._awaiting.read(traces)
         self._left_out = {
             id(row)
             for row in tables.specs.values()
@@ -148,6 +154,8 @@ class _Reader:
                 self._again[spec_id, int(moment)] += count * is_again
 
     def _read_job(self, job: Job) -> None:
+        if job.id in self._awaiting.waiting:
+            return
         spec, apart = job.kind, self._apart(job.id, self._keyed.get(job.id))
         if job.state == lifecycle.RUNNING:
             self._running.append((job, apart))
@@ -246,8 +254,10 @@ class _Reader:
 
     def expect(self) -> None:
         """Adds what comes every day. What is known to come is part of that."""
-        for part in self.parts.all:
-            for kind, jobs in part.lots:
+        for usual in self._awaiting.usual:
+            self._come(*usual)
+        for number, part in enumerate(self.parts.all):
+            for kind, jobs in part.lots if number not in self._awaiting.stages else ():
                 spec = self.kinds.all[kind]
                 if part.after:
                     self._behind[spec.queue, spec.task] += jobs
@@ -295,6 +305,7 @@ class _Reader:
     def steady(self) -> set[str]:
         """Queues in which jobs came again and again lately, and not by schedules."""
         planned = {(row.spec.queue, row.spec.name) for row in self._state.tables.schedules.values()}
+        planned.update(lane for lane, _, _ in self._awaiting.usual)
         arrivals = self._usual.arrivals
         return {
             lane[0] for lane in arrivals.lanes() if lane not in planned and arrivals.is_steady(lane)
@@ -307,14 +318,13 @@ def look(
     force: Workforce,
     now_ms: int,
     horizon_ms: float,
-    without: frozenset[tuple[str, str]] = frozenset(),
-    priorities: Mapping[Lane, int] | None = None,
+    without: frozenset[tuple[str, str]],
+    priorities: Mapping[Lane, int],
+    traces: Traces,
 ) -> Sight:
     """What a forecast starts from. `priorities` are those of jobs that are not there yet."""
     reader = _Reader(state, usual, force, now_ms, horizon_ms, without)
-    reader.read()
-    for lane, priority in (priorities or {}).items():
-        reader.kinds.learn_priority(*lane, priority)
+    reader.read(priorities, traces)
     running = reader.count()
     reader.expect()
     kinds, parts = reader.kinds, reader.parts

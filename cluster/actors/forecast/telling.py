@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from cluster.actors.forecast.awaiting import IF_IT_WAITS, STRANGERS
 from cluster.actors.forecast.doubts import Doubts
 from cluster.actors.forecast.parts import Named
 from cluster.actors.forecast.sight import Sight
@@ -60,6 +61,8 @@ class RunTold(Struct, array_like=True):
     late_ms: float | None = None  # in nine of ten cases it has ended by then
     workflows: int = 0  # of that name; the one that ends last is told
     few: list[str] = []
+    needs: tuple[str, ...] = ()  # queues of what it waits for
+    guesses: list[str] = []  # about that
 
 
 class Told(Struct, array_like=True):
@@ -164,21 +167,24 @@ def _run(
     each = _first(alike, answer, horizon_ms)
     ended_ms = answer.ended_ms[each.part]
     is_late = _is_late(each, answer, horizon_ms)
+    queues = (*sorted(each.needs), *each.queues)
+    # Jobs that were not counted can only make it later, and those that it does not wait for not.
+    is_open = is_late is None or (IF_IT_WAITS if is_late else STRANGERS) in each.guesses
     told = RunTold(
         each.what, each.name, each.queues, now_ms + each.start_ms,
         None if ended_ms is None or each.waits_for else now_ms + ended_ms,
         None if each.due_ms is None else now_ms + each.due_ms,
-        None if is_late is None else not is_late, each.waits_for,
-        unknown=doubts.before(ended_ms, each.queues),
+        None if is_open else not is_late, each.waits_for,
+        unknown=doubts.before(ended_ms, queues),
         workflows=len(alike) if each.what == "workflow" else 0,
-        few=doubts.few_before(ended_ms, each.queues),
+        few=doubts.few_before(ended_ms, queues), needs=each.needs, guesses=[*each.guesses],
     )  # fmt: skip
     if told.end_ms is not None:
         told.late_ms = told.end_ms + UNSEEN * answer.later_ms[each.part]
-    if is_late:
-        told.more_slots = more.find(
-            each.queues[0], lambda a: _is_late(each, a, horizon_ms) is False
-        )
+    for queue in queues if is_late else ():
+        told.more_slots = more.find(queue, lambda a: _is_late(each, a, horizon_ms) is False)
+        if told.more_slots:
+            break
     return told
 
 

@@ -80,13 +80,15 @@ class Running(Struct, frozen=True):
 class Part(Struct):
     """Jobs whose common end matters: the run of a schedule, or a step of a workflow. Its own `lots`
     are due when all of `after` have ended, and not before `due_ms`. `jobs` counts those that are
-    waiting or running by now."""
+    waiting or running by now. What follows one that `is_prompt` begins in the same step of the
+    model, else a few short ones in a row would take minutes."""
 
     after: tuple[int, ...] = ()
     lots: tuple[tuple[int, int], ...] = ()  # kind and number
     due_ms: float = 0.0
     lasts_ms: float = 0.0  # of a part that waits for nothing but time
     jobs: int = 0
+    is_prompt: bool = False
 
 
 class Outlook(Struct):

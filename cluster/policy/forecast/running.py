@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from heapq import heapify, heappop, heapreplace
+from itertools import accumulate
 
 from msgspec import Struct
 
@@ -137,6 +138,7 @@ class _Course:
             for at_ms, slots in pool.changes:
                 places.changes[min(max(int(at_ms / step_ms), 0), steps)] += slots - before
                 before = slots
+        self._slots = [max(accumulate(each.changes, initial=each.free)) for each in self._pools]
         self._limits = [Places.of(limit, steps, step_ms) for limit in outlook.limits]
         self._is_rated = any(limit.interval for limit in self._limits)
         self._shares = [_Turn(each.weight) for each in outlook.shares]
@@ -149,6 +151,7 @@ class _Course:
         self._after = [len(each.after) for each in outlook.parts]
         self._then: dict[int, list[int]] = {}
         self._last = [0.0] * len(outlook.parts)
+        self._least = [0.0] * len(outlook.parts)  # by the slots that there are
         self._ended: list[float | None] = [None] * len(outlook.parts)
         self._later = [0.0] * len(outlook.parts)
         self._begun: dict[int, list[Begun]] = {}  # jobs of parts
@@ -175,6 +178,7 @@ class _Course:
             self._go_on(each)
         for lot in outlook.lots:
             due = lot.due_ms / step_ms
+            self._need(lot.part, lot.kind, lot.jobs, max(due, 0.0))
             if lot.jobs and due < steps:
                 self._coming[max(int(due), 0)].append((due, lot.kind, lot.jobs, lot.part, 0.0))
         every = steps / SAMPLES
@@ -211,19 +215,14 @@ class _Course:
         for places in (self._pools, self._limits):
             for each in places:
                 each.free += each.changes[step]
-        for part in self._ends[step]:
-            self._close(part, step)
-        for due, kind, jobs, part, ran in sorted(self._coming[step]):
-            line = self._lines[kind]
-            line.lots.append([due, jobs, part, ran])
-            line.queue.waiting += jobs
-            self._waiting.add(kind)
-        lines = self._lines
-        queues = [lines[number].queue for number in self._waiting]
+        queues = self._admit(step)
         if not step:
             for queue in self._queues.values():
                 queue.began = queue.most = queue.waiting
         self._start_jobs(step)
+        while self._ends[step]:
+            queues += self._admit(step)
+            self._start_jobs(step)
         for pool in self._pools if self._is_rated else ():
             pool.count()
         at_ms = step * self._step_ms
@@ -234,6 +233,18 @@ class _Course:
                     queue.empty_ms = None
             elif not queue.waiting and queue.empty_ms is None:
                 queue.empty_ms = at_ms
+
+    def _admit(self, step: int) -> list[QueueCourse]:
+        """Parts end and jobs become due. Returns the queues in which some wait."""
+        for part in self._ends[step]:  # it grows meanwhile
+            self._close(part, step)
+        for due, kind, jobs, part, ran in sorted(self._coming[step]):
+            line = self._lines[kind]
+            line.lots.append([due, jobs, part, ran])
+            line.queue.waiting += jobs
+            self._waiting.add(kind)
+        self._ends[step], self._coming[step] = [], []
+        return [self._lines[number].queue for number in self._waiting]
 
     def _start_jobs(self, step: int) -> None:
         """In the order of the dispatcher: whose turn it is, then the most urgent, then by age."""
@@ -362,8 +373,19 @@ class _Course:
         if begun := self._begun.pop(part, None):
             self._later[part] = math.hypot(self._later[part], later(begun))
             self._last[part] = last_end(begun)
-        if (last := self._last[part]) < self._steps:
-            self._ends[max(int(last), step) + 1].append(part)
+        last = self._last[part] = max(self._last[part], self._least[part])
+        if last < self._steps:
+            delay = not self._outlook.parts[part].is_prompt
+            self._ends[max(int(last), step) + delay].append(part)
+
+    def _need(self, part: int, kind: int, jobs: int, due: float) -> None:
+        """So many jobs take their time in all slots, though a step lets them begin together."""
+        if part >= 0 and self._outlook.parts[part].is_prompt:
+            line = self._lines[kind]
+            slots = sum(self._slots[each] for each in line.kind.pools)
+            if 0 < slots < jobs:
+                lasts = jobs * sum(line.runs) / len(line.runs) / slots
+                self._least[part] = max(self._least[part], due + lasts)
 
     def _close(self, number: int, step: int) -> None:
         """All jobs of a part have ended; others begin."""
@@ -379,6 +401,7 @@ class _Course:
         """Its jobs are due, and its time begins."""
         due = max(part.due_ms / self._step_ms, self._last[number], 0.0)
         for kind, jobs in part.lots:
+            self._need(number, kind, jobs, due)
             if due < self._steps:
                 self._coming[max(int(due), step)].append((due, kind, jobs, number, 0.0))
         if not self._left[number]:

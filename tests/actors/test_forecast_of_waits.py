@@ -1,0 +1,254 @@
+"""Runs of schedules that submit work and wait for it, on a state and the history that it made."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from forecast_rig import NOW_MS, stored
+
+from cluster.actors.forecast import offspring
+from cluster.actors.forecast.awaiting import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
+from cluster.actors.forecast.forecasts import Question, forecast, read_past
+from cluster.actors.forecast.offspring import live_runs, maker_of
+from cluster.actors.forecast.telling import RunTold
+from cluster.actors.forecast.workforce import ANYBODY, Viewer, Wanted
+from cluster.history.ended import Ended
+from cluster.history.store import Store
+from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.machine.apply import apply
+from cluster.machine.commands import (
+    AssignJobs,
+    Batch,
+    Command,
+    CompleteJobs,
+    JobGroup,
+    PutSchedule,
+    RaiseLevel,
+    RegisterWorker,
+    SubmitJobs,
+    TriggerSchedule,
+)
+from cluster.machine.jobs import lifecycle
+from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.queues import SomeQueues
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+
+PART, PART_MS = JobSpec("send", "parts"), 2_000
+
+
+class Nights:
+    """Thirty workers with two slots each, and a run that may take three minutes."""
+
+    def __init__(self, store: Store) -> None:
+        self.state, self.store, self.now_ms, self.index, self.run = State(), store, NOW_MS, 0, 0
+        worker = RegisterWorker(WorkerSpec("w", 2, ("*",), ("send",)))
+        night = PutSchedule(
+            "night", JobSpec("send", "night"), b"1", "", DAY_MS, NOW_MS + 8 * HOUR_MS,
+            total_timeout_ms=180_000,
+        )  # fmt: skip
+        self.tell(RaiseLevel(HIGHEST_LEVEL), *[worker] * 30, night)
+        self.worker = next(iter(self.state.tables.workers.values())).id
+
+    def tell(self, *commands: Command, after_ms: int = 0) -> None:
+        self.now_ms, self.index = self.now_ms + after_ms, self.index + 1
+        _, effects = apply(self.state, Batch(1, self.now_ms, list(commands)))
+        if ended := list(effects.jobs_finished):
+            self.store.write(Ended.of([(self.index, ended)]), self.index, durable=False)
+
+    def begin(self) -> None:
+        self.tell(TriggerSchedule("night"), after_ms=60_000)
+        self.run = self.state.tables.schedules["night"].last_job_id
+        self.tell(AssignJobs(self.worker, [self.run]))
+
+    def work(self, slots: int = 60, turns: int = 1_000) -> None:
+        jobs = self.state.tables.jobs
+        for _ in range(turns):
+            ready = [each for each in sorted(jobs) if jobs[each].state != lifecycle.RUNNING][:slots]
+            if not ready:
+                return
+            self.tell(AssignJobs(self.worker, ready))
+            self.tell(CompleteJobs(0, ready, [1] * len(ready)), after_ms=PART_MS)
+
+    def end(self, after_ms: int = 10) -> None:
+        self.tell(CompleteJobs(0, [self.run], [1]), after_ms=after_ms)
+
+    def ran(self, submit: Submit, then_ms: int = 10) -> None:
+        for _ in range(2):
+            self.begin()
+            submit(self)
+            self.work()
+            self.end(then_ms)
+
+    def told(self, workers: int = 1, viewer: Viewer = ANYBODY) -> RunTold:
+        days = []
+        for queue, run_ms in (("night", 8_000), ("parts", PART_MS)):
+            total = Total(200, 200, 200 * run_ms, 0, run_ms, spread_of([run_ms] * 200))
+            day = stored(NOW_MS - DAY_MS, 200, queue)
+            days.append(day._replace(numbers=msgspec.msgpack.encode(total)))
+        past = read_past(self.store, self.now_ms, live_runs(self.state))._replace(days=days)
+        wanted = () if viewer.sees else (Wanted("", workers),)
+        question = Question(12 * HOUR_MS, wanted, viewer=viewer)
+        runs = forecast(self.state, past, self.now_ms, question).runs
+        return next(each for each in runs if each.what == "schedule")
+
+
+Submit = Callable[[Nights], None]
+
+
+@pytest.fixture
+def nights(tmp_path: Path) -> Iterator[Nights]:
+    store = Store(tmp_path / "history.sqlite")
+    yield Nights(store)
+    store.close()
+
+
+def keyed(nights: Nights, count: int = 240, name: str = "") -> None:
+    keys = [f"{nights.run}/{name}{n}\nsend" for n in range(count)]
+    nights.tell(SubmitJobs([JobGroup(PART, [b"1"] * count, unique_keys=keys)]))
+
+
+def workflow(nights: Nights) -> None:
+    items = msgspec.json.encode([*range(240)])
+    steps = (
+        StepPlan("find", PART, (b"1",)),
+        StepPlan("all", PART, (b"1",), (), (Edge(0),), items=items),
+    )
+    nights.tell(SubmitWorkflow("load", steps, str(nights.run)))
+
+
+def keyless(nights: Nights) -> None:
+    nights.tell(SubmitJobs([JobGroup(PART, [b"1"] * 240)]))
+
+
+def took_s(run: RunTold) -> float:
+    assert run.end_ms is not None
+    return (run.end_ms - run.start_ms) / 1_000
+
+
+@pytest.mark.parametrize("submit", [keyed, workflow])
+@pytest.mark.parametrize("turns", [None, 0, 20])
+def test_a_run_is_as_late_as_what_it_waits_for(
+    nights: Nights, submit: Submit, turns: int | None
+) -> None:
+    """Before it begins, before it has submitted anything, and in the middle."""
+    nights.ran(submit)
+    if turns is not None:
+        nights.begin()
+    if turns:
+        submit(nights)
+        nights.work(2, turns)
+    run = nights.told()
+    assert took_s(run) == pytest.approx(242, abs=10)
+    assert (run.in_time, run.more_slots, run.guesses) == (False, 1, [])
+    assert nights.told(30).in_time
+
+
+@pytest.mark.parametrize("submit", [keyed, workflow])
+@pytest.mark.parametrize("turns", [0, 1, 5])
+def test_a_run_that_only_submits_is_not_late(nights: Nights, submit: Submit, turns: int) -> None:
+    """Whether none, some or all of what the last one submitted has ended."""
+    nights.begin()
+    submit(nights)
+    nights.end()
+    nights.work(turns=turns)
+    assert nights.told().in_time
+    nights.begin()
+    submit(nights)
+    run = nights.told()
+    assert (run.in_time, run.guesses) == (True, [])
+
+
+def test_jobs_that_come_one_after_the_other_gain_nothing_by_slots(nights: Nights) -> None:
+    def one_by_one(nights: Nights, count: int = 100) -> None:
+        for number in range(count):
+            keyed(nights, 1, f"{number}-")
+            nights.work()
+
+    nights.ran(one_by_one)
+    before = nights.told(30)
+    nights.begin()
+    one_by_one(nights, 40)
+    for run in (before, nights.told(30)):
+        assert took_s(run) == pytest.approx(200, abs=10)
+        assert (run.in_time, run.more_slots) == (False, None)
+
+
+def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
+    def called(nights: Nights) -> None:
+        spec = JobSpec("send", "parts", tags=(f"{offspring.CALLED}{nights.run}",))
+        nights.tell(SubmitJobs([JobGroup(spec, [b"1"] * 240)]))
+
+    nights.ran(called, then_ms=60_000)
+    run = nights.told()
+    assert took_s(run) == pytest.approx(300, abs=10)
+    assert (run.in_time, run.guesses) == (False, [])
+
+
+def test_a_run_that_went_on_long_after_its_jobs_may_not_wait_for_them(nights: Nights) -> None:
+    nights.ran(keyed, then_ms=60_000)
+    run = nights.told()
+    assert took_s(run) == pytest.approx(300, abs=10)
+    assert (run.in_time, run.guesses) == (None, [IF_IT_WAITS])
+    assert nights.told(30).in_time
+
+
+def test_jobs_without_its_key_that_end_with_it_leave_it_open(nights: Nights) -> None:
+    nights.ran(keyless)
+    run = nights.told()
+    assert (run.in_time, run.guesses) == (None, [STRANGERS])
+
+
+@pytest.mark.parametrize("is_deeper", [False, True])
+def test_beside_its_own_jobs_only_theirs_are_in_doubt(nights: Nights, is_deeper: bool) -> None:
+    def both(nights: Nights) -> None:
+        keyed(nights, 1)
+        keys = [f"{nights.run + 1}/a\nsend"] if is_deeper else None
+        nights.tell(SubmitJobs([JobGroup(PART, [b"1"], unique_keys=keys)]))
+
+    nights.ran(both)
+    assert nights.told().guesses == [STRANGERS] * is_deeper
+
+
+def test_jobs_that_come_anyway_are_none_of_its_business(nights: Nights) -> None:
+    for _ in range(2):
+        nights.begin()
+        keyless(nights)
+        nights.work()
+        nights.end()
+        keyless(nights)
+        nights.work()
+    run = nights.told()
+    assert (run.in_time, run.guesses) == (True, [])
+
+
+def test_runs_that_there_was_no_time_for_say_so(
+    nights: Nights, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nights.ran(keyed)
+    monkeypatch.setattr(offspring, "READ_S", -1.0)
+    assert nights.told().guesses == [UNREAD]
+
+
+def test_runs_that_never_completed_do_not_tell_how_long_one_takes(nights: Nights) -> None:
+    nights.tell(TriggerSchedule("night"))
+    nights.tell(after_ms=HOUR_MS)
+    assert nights.told().guesses == [NEVER]
+
+
+def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> None:
+    nights.ran(keyed)
+    run = nights.told(viewer=Viewer(SomeQueues(frozenset(["night"]), ())))
+    assert run.in_time
+
+
+@pytest.mark.parametrize(
+    ("key", "maker"),
+    [("17", 17), ("17/a\nsend", 17), ("red.q\x1f17-a\nsend", 17), ("17a", 0), ("a/17", 0), ("", 0)],
+)
+def test_a_key_that_begins_with_the_id_of_a_job_is_that_of_its_work(key: str, maker: int) -> None:
+    assert maker_of(key) == maker
