@@ -328,8 +328,11 @@ class _Course:
             begun = lot[0] if lot[0] > step - 1 else step
             ended = self._end_attempts(line, part, count, begun, lasts, step)
             if part >= 0 and ended:
-                ends = line.begun(begun, ended, lot[3])
-                self._begun.setdefault(part, []).append(ends)
+                ends, others = line.begun(begun, ended, lot[3]), self._begun.setdefault(part, [])
+                if others and others[-1].at == ends.at and others[-1].runs is ends.runs:
+                    others[-1].jobs += ended  # the search for the last end looks at each of them
+                else:
+                    others.append(ends)
                 self._end(part, ended, begun + lasts, step)
         for turn in (line.tenant, line.share):
             turn.had += worked * turn.part
