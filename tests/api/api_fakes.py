@@ -112,6 +112,8 @@ class FakeRaft:
 
     async def whole(self) -> None: ...
 
+    async def before_fork(self) -> None: ...
+
     def snapshot(self) -> Iterator[bytes]:
         return machine_snapshot.dump(self.state)
 
