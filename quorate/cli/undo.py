@@ -52,7 +52,7 @@ def run(args: Namespace) -> int:
     if count > NAMED_MAX:
         others = count - len(shown)
         complain(f"{others} more jobs are left; --json names the first thousand, and why")
-    return 1 if answer.left else 0
+    return 1 if answer.left and not args.dry_run else 0
 
 
 async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
