@@ -25,7 +25,7 @@ from cluster.history.store import Store
 from cluster.machine.jobs.makers import MARK
 from cluster.machine.state import State
 
-READ_S = 1.0  # of CPU time, for all schedules together
+READ_S = 0.3  # of CPU time, for all schedules together: the node's loop waits for this thread
 RUNS = 2  # that completed, of each schedule
 LOOKED_AT_MAX = 50  # runs, among which these are
 LIVE_MAX = 1_000  # runs that are under way
