@@ -6,7 +6,7 @@ import asyncio
 import os
 import select
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
@@ -18,9 +18,14 @@ BUFFER_LOOK_S = 0.001
 
 
 async def send(
-    request: web.Request, response: web.StreamResponse, parts: Iterator[bytes | Extent], size: int
+    request: web.Request,
+    response: web.StreamResponse,
+    parts: Iterator[bytes | Extent],
+    size: int,
+    rest_s: Callable[[int], float] = lambda sent: 0.0,
 ) -> web.StreamResponse:
-    """All parts, `size` bytes together. They are made off the loop: the disk may be slow."""
+    """All parts, `size` bytes together. They are made off the loop: the disk may be slow. After so
+    many bytes of a file it makes way for `rest_s`."""
     response.content_length = size
     await response.prepare(request)
     while part := await asyncio.to_thread(next, parts, b""):
@@ -30,13 +35,16 @@ async def send(
             pieces = part.pieces()
             while piece := await asyncio.to_thread(next, pieces, b""):
                 await response.write(piece)
+                await asyncio.sleep(rest_s(len(piece)))
         else:
-            await _send_extent(request, part)
+            await _send_extent(request, part, rest_s)
     await response.write_eof()
     return response
 
 
-async def _send_extent(request: web.Request, extent: Extent) -> None:
+async def _send_extent(
+    request: web.Request, extent: Extent, rest_s: Callable[[int], float]
+) -> None:
     """At most half of the time, as the disk has others to serve."""
     while extent.sent < extent.size:
         transport = request.transport
@@ -52,7 +60,7 @@ async def _send_extent(request: web.Request, extent: Extent) -> None:
         if not sent:
             return  # the file has become shorter
         extent.sent += sent
-        await asyncio.sleep(time.monotonic() - began_s)
+        await asyncio.sleep(max(time.monotonic() - began_s, rest_s(sent)))
 
 
 def _send_slice(socket: int, file: int, start: int, end: int) -> int:

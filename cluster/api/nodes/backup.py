@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from functools import partial
 
 from aiohttp import web
 
+from cluster.actors.services import Services
 from cluster.api.access.rights import ADMIN
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
@@ -23,6 +25,7 @@ routes = Routes("cluster")
 
 MEDIA = "application/x-tar"
 LOG_FROM_HEADER = "X-Quorate-Log-From"  # epoch milliseconds
+LOG_BYTES_PER_S = 64 << 20  # under full load: 2 % of what two slow cores do
 
 
 class BackupQuery(Query, forbid_unknown_fields=True, frozen=True):
@@ -97,7 +100,12 @@ async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
     with closing(log):
         headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(log.from_ms)}
         response = web.StreamResponse(headers=headers)
-        return await send(call.request, response, log.parts(), log.size)
+        return await send(call.request, response, log.parts(), log.size, partial(_rest_s, services))
+
+
+def _rest_s(services: Services, sent: int) -> float:
+    """It is shorter with less load: jobs keep their pace."""
+    return sent / LOG_BYTES_PER_S * services.vitals.loop.load()
 
 
 @asynccontextmanager
