@@ -13,6 +13,9 @@ and the children of nodes:
 * The worker's part of that CPU time, which falls as P2 would on cores of a steady speed. It also
   shows what a command makes dearer for others, but scatters by some percent from round to round.
 
+Mass actions go at ten times their pace here, so that what they take stands out from that scatter.
+It is told as spread over the time that they would have had.
+
 Commands that compute for minutes belong on another machine; here they take a core from the nodes.
 So they have the first measure only, and what nodes notice of them is a row of its own.
 Ends with 1 if an answer was wrong or a limit was passed.
@@ -32,6 +35,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime
+from http import HTTPStatus
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
@@ -48,6 +52,9 @@ from chaos.live.processes import ROOT, LocalCluster
 PROGRAM = ROOT / "bench" / "watched_node.py"
 PRICE = ("--price", "0.12/h")
 STEADY = ("--election-min-ms", "5000", "--election-max-ms", "8000")  # on a busy machine, too
+# A forecast looks through the jobs that came while its last runs went on.
+SCHEDULE = {"id": "often", "name": "noop", "payload": "", "schedule": "*/20 * * * * *"}
+HURRY = {"HURRY": "10"}
 WATCH_S = 0.05
 ENDLESS = 1 << 60
 SETTLE_S = 20.0  # until the history is summed up and snapshots come as they will later
@@ -100,9 +107,10 @@ class Cost(NamedTuple):
 class Row:
     """One command, in all rounds: its turns, and those before and after each."""
 
-    def __init__(self, name: str, *, is_long: bool = False) -> None:
+    def __init__(self, name: str, *, is_long: bool = False, paced_s: float = 0.0) -> None:
         self.name = name
         self.is_long = is_long
+        self._paced_s = paced_s
         self.cost = Cost()
         self.turns: list[Turn] = []
         self.around: list[tuple[Turn, Turn]] = []
@@ -115,7 +123,14 @@ class Row:
     def shares(self, rate: Callable[[Turn], float]) -> list[float]:
         """Of what there is without the command, in each round."""
         pairs = zip(self.turns, self.around, strict=True)
-        return [rate(turn) / statistics.mean(map(rate, around)) for turn, around in pairs]
+        return [
+            1 - (1 - rate(turn) / statistics.mean(map(rate, around))) / self._hurried(turn)
+            for turn, around in pairs
+        ]
+
+    def _hurried(self, turn: Turn) -> float:
+        """So many times faster than it would be."""
+        return max(self._paced_s / turn.seconds, 1.0)
 
     def share(self, rate: Callable[[Turn], float]) -> float:
         return statistics.mean(self.shares(rate))
@@ -132,7 +147,8 @@ class Row:
     @property
     def taken(self) -> float:
         """What the nodes spend on the command, of all CPU time in one of its turns."""
-        return self.cost.nodes_s / statistics.median(turn.cpu_s for turn in self.turns)
+        all_s = statistics.median(turn.cpu_s * self._hurried(turn) for turn in self.turns)
+        return self.cost.nodes_s / all_s
 
     @property
     def held(self) -> Held:
@@ -266,7 +282,9 @@ class Bench:
         self._ends_s = ends_s
         self._before: Turn | None = None
         self.alone = Row("none")
-        self.rows = [Row(each.name, is_long=each.is_long) for each in commands]
+        self.rows = [
+            Row(each.name, is_long=each.is_long, paced_s=each.paced_s) for each in commands
+        ]
 
     async def run(self, rounds: int, long_rounds: int) -> None:
         """As far as there is time."""
@@ -317,13 +335,16 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
     ends_s = time.monotonic() + 60 * options.minutes
     connector = aiohttp.TCPConnector(limit=0)
     async with (
-        LocalCluster(folder, flags=(*QUIET, *STEADY), program=PROGRAM) as cluster,
+        LocalCluster(folder, flags=(*QUIET, *STEADY), env=HURRY, program=PROGRAM) as cluster,
         aiohttp.ClientSession(connector=connector) as session,
     ):
         await cluster.worker("w1", "bench.tasks:app", slots=SLOTS, flags=PRICE)
         leader = await cluster.leader()
         for body in waiting(options.jobs, options.mass):
             await post_batch(session, leader.url, body)
+        status, told = await cluster.request("POST", "/v1/schedules", json=SCHEDULE)
+        if status != HTTPStatus.CREATED:
+            raise RuntimeError(f"the schedule was refused: {told}")
         _tell(f"{options.jobs:,} jobs wait")
         commands = [
             each

@@ -17,14 +17,15 @@ from urllib.parse import urlencode
 from bench.flow import Load
 from bench.harness import batch_body
 from chaos.live.processes import ROOT, LocalCluster
+from cluster.api.jobs.submission import IN_BLOCKS_PER_S
 from quorate.resources.backups import LOG
 
 BATCH = 10_000
 SPARE, LEAVING = 20, 5
 POLLS = 5
 OK = 200
-MASS = 20_000  # jobs that are purged or cancelled
-KEYED = 5_000  # the same with keys, which take longer
+MASS = 100_000  # jobs that are purged or cancelled
+KEYED = 50_000  # the same with keys, which take longer
 # It keeps nothing, and fails unless all came that was promised.
 READER = """
 import sys, urllib.request
@@ -52,18 +53,21 @@ def waiting(jobs: int, mass: int = MASS) -> Iterator[bytes]:
         body = batch_body(BATCH, kind, extra=extras[kind]) if kind in extras else b""
         for _ in range(count // BATCH):
             yield body or next(callers)
-    yield batch_body(KEYED, "bill", extra=',"queue":"bills","keys":{"customer":"c1"}')
+    bills = batch_body(BATCH, "bill", extra=',"queue":"bills","keys":{"customer":"c1"}')
+    yield from [bills] * (KEYED // BATCH)
 
 
 @dataclass
 class Command:
     """`run` does it, and tells whether the answer was right; `before` is not measured. One that
-    `is_long` takes minutes, and has fewer turns."""
+    `is_long` takes minutes, and has fewer turns. `paced_s`: so long a mass action takes under full
+    load if nobody hurries it."""
 
     name: str
     run: Callable[[], Awaitable[bool]]
     before: Callable[[], Awaitable[Any]] | None = None
     is_long: bool = False
+    paced_s: float = 0.0
 
 
 class Commands:
@@ -78,17 +82,18 @@ class Commands:
         self._round = 0
 
     def all(self) -> list[Command]:
+        mass_s, keyed_s = self._jobs["bulk"] / IN_BLOCKS_PER_S, 2 * KEYED / IN_BLOCKS_PER_S
         return [
             Command("scaling", self._scaling),
             Command("workers release", self._release, self._hire),
             Command("report --cost", self._report),
             Command("forecast", self._forecast),
-            Command("queues purge", lambda: self._purge("bulk")),
-            Command("undo of the purge", lambda: self._take_back("bulk")),
-            Command("jobs cancel", self._cancel),
-            Command("undo of the cancellation", lambda: self._take_back("night")),
-            Command("purge of jobs with keys", lambda: self._purge("bills")),
-            Command("undo of that", lambda: self._take_back("bills")),
+            Command("queues purge", lambda: self._purge("bulk"), paced_s=mass_s),
+            Command("undo of the purge", lambda: self._take_back("bulk"), paced_s=mass_s),
+            Command("jobs cancel", self._cancel, paced_s=mass_s),
+            Command("undo of the cancellation", lambda: self._take_back("night"), paced_s=mass_s),
+            Command("purge of jobs with keys", lambda: self._purge("bills"), paced_s=keyed_s),
+            Command("undo of that", lambda: self._take_back("bills"), paced_s=keyed_s),
             Command("fetching the log, for the next three", self._fetch),
             Command("bisect", self._bisect, self._pause, is_long=True),
             Command("incident export", self._export, self._pause, is_long=True),

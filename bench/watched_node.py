@@ -4,6 +4,8 @@ A timer of the loop looks every few ms at the CPU time of its thread: whoever el
 for what passed since the last look. A busy machine does not count, as that takes no CPU time here.
 `DATA.held` gets a line for each time: when, by the machine's monotonic clock, for how many ms, how
 many ms the timer was late by the clock on the wall, and the place.
+
+With `HURRY` in its environment, mass actions and their undo go so many times their pace.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from collections import Counter
 from pathlib import Path
 
 import cluster.main
+from cluster.api.jobs import submission
+from cluster.api.undo import resource
 from cluster.vitals.stacks import stack_line
 
 TICK_S = 0.005
@@ -58,6 +62,10 @@ class Pulse:
 
 def main() -> int:
     settle, data = cluster.main._settle_memory, sys.argv[sys.argv.index("--data") + 1]
+
+    for module in (submission, resource):
+        for name in ("ROWS_PER_S", "IN_BLOCKS_PER_S"):
+            setattr(module, name, getattr(module, name) * int(os.environ.get("HURRY", "1")))
 
     def once_serving() -> None:
         settle()

@@ -48,8 +48,15 @@ def test_what_a_command_costs_the_nodes_is_not_lost_in_the_scatter(
     assert row.holds == holds
 
 
+def test_a_mass_action_that_was_hurried_is_told_at_its_own_pace() -> None:
+    row, alone = Row("purge", paced_s=100.0), turn(10_000)
+    row.add(turn(8_000, 0.2), alone, alone)
+    row.cost = Cost(2.0)
+    assert (row.share(lambda each: each.steady), row.taken) == pytest.approx((0.98, 0.01))
+
+
 def test_as_many_jobs_wait_as_were_asked_for() -> None:
-    bodies = [json.loads(body) for body in waiting(100_000)]
+    bodies = [json.loads(body) for body in waiting(100_000, 20_000)]
     assert sum(map(len, bodies)) == 100_000 + KEYED
     names = {job["name"] for body in bodies for job in body}
     assert names == {"mail", "bulk", "night", "call", "bill"}
