@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,7 +16,9 @@ from cluster.backup.bundle import Extent
 from cluster.backup.errors import BackupError
 
 
-def _served(path: Path, size: int) -> TestClient[web.Request, web.Application]:
+def _served(
+    path: Path, size: int, rest_s: Callable[[int], float] = lambda sent: 0.0
+) -> TestClient[web.Request, web.Application]:
     """The first bytes of the file, between two texts; an error if it lacks some."""
 
     def parts(file: BinaryIO) -> Iterator[bytes | Extent]:
@@ -28,7 +30,7 @@ def _served(path: Path, size: int) -> TestClient[web.Request, web.Application]:
 
     async def answer(request: web.Request) -> web.StreamResponse:
         with path.open("rb") as file:
-            return await extents.send(request, web.StreamResponse(), parts(file), size + 11)
+            return await extents.send(request, web.StreamResponse(), parts(file), size + 11, rest_s)
 
     app = web.Application()
     app.router.add_get("/", answer)
@@ -43,6 +45,17 @@ async def test_all_of_it_arrives_in_order(tmp_path: Path, monkeypatch: pytest.Mo
         for _ in range(2):  # the connection is as good as before
             async with client.get("/") as answer:
                 assert await answer.read() == b"before" + content + b"after"
+
+
+async def test_it_makes_way_after_each_slice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(extents, "SLICE_BYTES", 400)
+    (tmp_path / "file").write_bytes(bytes(1_000))
+    asked = list[int]()
+    async with _served(tmp_path / "file", 1_000, lambda sent: asked.append(sent) or 0.0) as client:
+        await (await client.get("/")).read()
+    assert asked == [400, 400, 200]
 
 
 async def test_an_answer_that_ends_early_is_no_whole_one(tmp_path: Path) -> None:
