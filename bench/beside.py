@@ -63,7 +63,6 @@ COMMAND_S_MAX = 600.0
 HELD_MS_MAX = 50.0
 LEAST_SHARE = 0.97  # of the jobs per CPU second that there are without the command
 QUIET_S = 4.0  # until nodes have done what a command has left them
-RESTS = 5  # so often that, after the load
 
 
 class Held(NamedTuple):
@@ -194,7 +193,6 @@ class Meter:
         self._cluster = cluster
         self._posting = posting
         self._least_s = least_s
-        self._idle = math.inf  # cores
 
     async def turn(
         self, work: Callable[[], Awaitable[None]] | None = None, least_s: float = 0.0
@@ -215,20 +213,21 @@ class Meter:
         )  # fmt: skip
 
     async def cost(self, work: Callable[[], Awaitable[None]]) -> Cost:
-        """When there is no load."""
-        await self.rest()
+        """When there is no load. For a while the history still has work from that, so what nodes
+        use when they are asked nothing is measured just before and after."""
+        idle = await self._idle()
         before, began_s = self._of_nodes(), time.monotonic()
         await work()
         await asyncio.sleep(QUIET_S / 2)
         used, took_s = self._of_nodes() - before, time.monotonic() - began_s
-        own_s = used.cpu_s - used.children_cpu_s
-        return Cost(max(own_s - self._idle * took_s, 0.0), used.children_cpu_s)
+        own_s, idle = used.cpu_s - used.children_cpu_s, min(idle, await self._idle())
+        return Cost(max(own_s - idle * took_s, 0.0), used.children_cpu_s)
 
-    async def rest(self) -> None:
-        """The least that nodes have used in such a time is what they need when asked nothing."""
+    async def _idle(self) -> float:
+        """In cores."""
         before = self._of_nodes()
         await asyncio.sleep(QUIET_S)
-        self._idle = min(self._idle, (self._of_nodes() - before).cpu_s / QUIET_S)
+        return (self._of_nodes() - before).cpu_s / QUIET_S
 
     def _of_nodes(self) -> Usage:
         return sum((usage_of(node.pid) for node in self._cluster.nodes), NOTHING)
@@ -297,8 +296,7 @@ class Bench:
 
     async def run_alone(self) -> None:
         """Each command once more, after the load."""
-        for _ in range(RESTS):
-            await self._meter.rest()
+        await asyncio.sleep(SETTLE_S)
         for command, row in zip(self._commands, self.rows, strict=True):
             row.cost = await self._meter.cost(await self._prepared(command, row))
             _tell(row.line())
