@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from typing import Any
 
-from cluster.consensus import ConsensusConfig, TlsFiles
+from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.machine.levels import Support
 from cluster.settings import Settings
 from cluster.vitals import memory
@@ -22,6 +23,34 @@ def release() -> str:
 def api_url(meta: Mapping[str, str]) -> str:
     """Where a member's API is, as it has told; "" while it has not."""
     return f"{'https' if 'tls' in meta else 'http'}://{meta['http']}" if "http" in meta else ""
+
+
+def members_of(
+    consensus: Consensus, node_id: str, own_url: str, *, is_leader: bool
+) -> list[dict[str, Any]]:
+    """All members as this one sees them, itself first."""
+    own = {
+        "id": node_id,
+        "http": own_url,
+        "role": consensus.role.name.lower(),
+        "connected": True,
+        "match_index": consensus.applied_index,
+        "last_contact_ms": 0,
+        "standing": consensus.status().get("standing", "voter"),
+    }
+    others = [
+        {
+            "id": peer.id,
+            "http": api_url(peer.meta) or None,
+            "role": "leader" if peer.id == consensus.leader_id else "follower",
+            "connected": peer.connected,
+            "match_index": peer.match_index if is_leader else None,
+            "last_contact_ms": peer.last_contact_ms,
+            "standing": peer.standing,
+        }
+        for peer in consensus.peers()
+    ]
+    return [own, *others]
 
 
 def consensus_config(

@@ -18,7 +18,7 @@ from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.members import Standing
 from cluster.consensus.observe import Health, applied_members, health_of
-from cluster.consensus_settings import api_url
+from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_in_steps
 from cluster.machine.base.large_entries import LARGE_BYTES, decode_in_steps
@@ -414,3 +414,20 @@ class RaftState:
             return await self.consensus.transfer_leadership(target, timeout_ms)
         finally:
             self.hands_over = False
+
+    def status(self) -> dict[str, Any]:
+        consensus = self.consensus
+        return {
+            **consensus.status(),
+            "node_id": self.node_id,
+            "role": consensus.role.name.lower(),
+            "term": consensus.term,
+            "epoch": self.state.epoch,
+            "leader_id": self.leader_id,
+            "leader_http": self.leader_http,
+            "is_leader_ready": self.is_leader,
+            "applied_index": self.applied_index,
+            "commit_index": consensus.commit_index,
+            "digest": f"{self.state.digest:08x}",
+            "members": members_of(consensus, self.node_id, self.own_url, is_leader=self.is_leader),
+        }

@@ -9,7 +9,6 @@ from cluster.api.errors import ProblemError
 from cluster.api.nodes.health import warnings_of
 from cluster.api.nodes.members import members_of
 from cluster.api.nodes.readiness import failing
-from cluster.api.nodes.status import status_of
 from cluster.api.routing import Call, Consistency, Query, ReadQuery, Routes
 from cluster.consensus import TransferError
 from cluster.machine import views
@@ -42,7 +41,7 @@ _SHOWN_APART = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http", "is_
 )
 async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
     raft = call.services.raft
-    status = status_of(raft)
+    status = raft.status()
     return ClusterAnswer(
         node_id=raft.node_id,
         leader_id=raft.leader_id,

@@ -18,7 +18,6 @@ from cluster.actors.services import Services
 from cluster.api.access.rights import OPERATE
 from cluster.api.nodes.health import warnings_of
 from cluster.api.nodes.readiness import checks_of
-from cluster.api.nodes.status import status_of
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
 from cluster.settings import Settings
@@ -60,7 +59,7 @@ async def get_debug(call: Call[None, Query]) -> DebugAnswer:
         settings=services.settings.public(),
         readiness=checks_of(services),
         warnings=warnings_of(services),
-        status=status_of(services.raft),
+        status=services.raft.status(),
         queues=services.vitals.queues(),
         process=_process(services),
         files=files[:FILES_MAX],

@@ -21,7 +21,6 @@ from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_left import while_connected
 from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_changes import MEMBER_CHANGES
-from cluster.api.nodes.status import status_of
 from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
 from quorate.wire.base import WAIT_SECONDS_MAX
@@ -71,7 +70,7 @@ def members_of(services: Services) -> list[MemberView]:
             facts["feature_level_max"] = support.held or None
         return facts
 
-    members = status_of(raft)["members"]
+    members = raft.status()["members"]
     return [msgspec.convert({**member, **told(member["id"])}, MemberView) for member in members]
 
 

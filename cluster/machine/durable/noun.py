@@ -37,5 +37,6 @@ NOUN = Noun(
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),
         Rejected.TOO_LARGE: ("payload_too_large", "the results of the function are too large"),
         Rejected.AFTER_REFUSED: ("conflict", "what was said before it was refused"),
+        Rejected.CALLED: ("conflict", "the function that called this job waits for it no more"),
     },
 )
