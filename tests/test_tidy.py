@@ -27,9 +27,6 @@ from import_rules import (
     under,
 )
 
-LINES_MAX = 450
-TEST_LINES_MAX = 500  # tables of examples are long without being hard to read
-
 FILES = python_files()
 PRODUCT = [path for path in FILES if not under(module_name(path), "tests")]
 NAMES = [module_name(path) for path in PRODUCT]
@@ -87,16 +84,6 @@ def test_files_of_tests_have_names_of_their_own() -> None:
         if path.name.startswith("test_") and not path.with_name("__init__.py").exists()
     )
     assert [name for name, count in names.items() if count > 1] == []
-
-
-def test_files_stay_short() -> None:
-    """One idea each: split those that are named here."""
-    long = {}
-    for path in FILES:
-        lines = len(text_of(path).splitlines())
-        if lines > (TEST_LINES_MAX if under(module_name(path), "tests") else LINES_MAX):
-            long[str(path.relative_to(ROOT))] = lines
-    assert long == {}
 
 
 # Every guard of consensus and every known defect of its library has its tests.

@@ -20,6 +20,7 @@ from cluster.machine.base.levels import (
     BROUGHT,
     CORRECTIONS,
     HOLDS,
+    ISOLATION,
     LINES,
     MANY,
     PROMPT,

@@ -2,6 +2,7 @@
 
 BASE_LEVEL = 2  # of a cluster that was never raised: every release begins there
 PROMPT, MANY, REPAIRS, SHARING, CORRECTIONS, LINES, HOLDS, RELAYS, BILLS = range(3, 12)
+ISOLATION = 12
 BROUGHT: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     PROMPT: "AssignNew: assignments in the entry of the submission",
@@ -38,4 +39,5 @@ BROUGHT: dict[int, str] = {
     "more slots than it has, also when they are cancelled; the undo of a replay waits for that of "
     "a later cancellation; where fewer than 40 may start in a period, late ones are made up for; "
     "the audit trail shows all that a limit says; an undo gives jobs back their place in line",
+    ISOLATION: "the guarantees of the cluster hold for every resource",
 }
