@@ -16,6 +16,7 @@ from cluster.machine.access.roles import Role
 from cluster.machine.base.levels import SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 
@@ -104,17 +105,28 @@ class Keys(Rows[str, Key]):
     def __init__(self) -> None:
         super().__init__()
         self.mark = object()
+        self.usage = Usage()
+        self.tenants: dict[str, int] = {}  # the number of keys of each tenant that has any
 
     def find(self, key_id: str) -> Key | None:
         return self._rows.get(key_id)
 
     def put(self, row: Key) -> None:
+        if row.id not in self._rows:
+            self._count(row.tenant, 1)
         self._rows[row.id] = row
         self.mark = object()
 
     def drop(self, key_id: str) -> None:
-        del self._rows[key_id]
+        self._count(self._rows.pop(key_id).tenant, -1)
         self.mark = object()
+
+    def _count(self, tenant: str, change: int) -> None:
+        self.usage.add(tenant, change)
+        if tenant and tenant in self.usage.by_owner:
+            self.tenants[tenant] = self.usage.by_owner[tenant]
+        else:
+            self.tenants.pop(tenant, None)
 
     def forget_expired(self, now_ms: int) -> None:
         """Drop keys that expired so long ago that nobody asks about them any more."""

@@ -1,0 +1,66 @@
+"""How tenants share a table that has a limit.
+
+A table has a common limit, of which anybody may take what is free. From feature level 12 on, each
+tenant also has a guaranteed share, which it can use however full the others have made the table.
+So a table holds at most its limit plus one share for each tenant, and nothing is ever evicted to
+make room. Everything that belongs to no tenant has one share together.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cluster.machine.base.levels import ISOLATION
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+
+def prefix_owner(name: str) -> str:
+    """The part of a name before its first dot, or "" if it has no dot. That is the tenant that owns
+    the name, provided that such a tenant exists."""
+    owner, dot, _ = name.partition(".")
+    return owner if dot else ""
+
+
+class Usage:
+    """The rows, or the bytes, that each owner has in one table. The table keeps it up to date.
+
+    Invariant: `total` is the sum of `by_owner`, which has no zeros."""
+
+    __slots__ = ("by_owner", "total")
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.by_owner: dict[str, int] = {}
+
+    def add(self, owner: str, amount: int = 1) -> None:
+        """A negative amount gives room back."""
+        self.total += amount
+        if used := self.by_owner.get(owner, 0) + amount:
+            self.by_owner[owner] = used
+        else:
+            self.by_owner.pop(owner, None)
+
+    def has_room(self, state: State, owner: str, amount: int, *, limit: int, share: int) -> bool:
+        """Whether the owner may add this amount: it fits into the common limit, or into the
+        owner's guaranteed share."""
+        if self.total + amount <= limit:
+            return True
+        return state.level >= ISOLATION and self.of_tenant(state, owner) + amount <= share
+
+    def of_tenant(self, state: State, owner: str) -> int:
+        """What counts against the share of this owner. An owner that is not a tenant, such as
+        `order` in `order.paid`, counts as no tenant, or made-up names would each get a share."""
+        tenants = state.tables.keys.tenants
+        if owner in tenants:
+            return self.by_owner.get(owner, 0)
+        return self.total - sum([self.by_owner.get(tenant, 0) for tenant in tenants])
+
+
+def full_text(things: str, limit: int, share: int, advice: str = "Delete one first.") -> str:
+    """The message for a request that `Usage.has_room` refuses."""
+    return (
+        f"The cluster holds its limit of {limit:,} {things}, and this tenant has used its "
+        f"guaranteed share of {share:,}. Nothing was stored. {advice}"
+    )
