@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 import typing
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from types import NoneType, UnionType
@@ -19,9 +20,10 @@ from typing import Any
 import msgspec
 
 from .. import payloads
-from ..context import CURRENT
+from ..context import CURRENT, Context
 from ..errors import PayloadInvalid, RetryLater
 from ..views import EndedJob
+from ..wire.parsing.limits import ATTEMPTS_SKIPPED_MIN
 from ..wire.parsing.payload import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
 
 Bind = Callable[[bytes], dict[str, Any]]
@@ -32,6 +34,9 @@ Hints = Mapping[str, Any]
 OPEN = frozenset((b"{", b"n", b""))
 PUT_OFF_SECONDS_MAX = 60
 PUT_OFF_MAX = 15  # ten minutes all in all: so long a deployment may take
+FIRST_SEEN_MAX = 100_000
+
+_first_seen = OrderedDict[int, int]()  # by job: see `_times_put_off`
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -150,13 +155,24 @@ def _named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
         raise
 
 
+def _times_put_off(context: Context) -> int:
+    """How often the job has been deferred, this time included. After a restore the attempt number
+    does not tell, so this process counts from the first attempt that it saw."""
+    times = context.attempt - context.failures
+    if times < ATTEMPTS_SKIPPED_MIN:
+        return times
+    first = _first_seen.setdefault(context.job_number, times)
+    if len(_first_seen) > FIRST_SEEN_MAX:
+        _first_seen.popitem(last=False)
+    return max(times - first, 0) + 1
+
+
 def _put_off(lack: str, error: PayloadInvalid) -> None:
     """Raises RetryLater, unless that has been done for long enough or no worker asks."""
     get_context = CURRENT.get(None)
     if get_context is None:
         return
-    context = get_context()
-    times = context.attempt - context.failures
+    times = _times_put_off(get_context())
     if times <= PUT_OFF_MAX:
         raise RetryLater(
             min(2**times, PUT_OFF_SECONDS_MAX),

@@ -14,6 +14,7 @@ from django.utils import timezone
 from ..attempts.failures import short_traceback
 from ..context import Context
 from ..errors import NonRetryable, QuorateError, RetryLater
+from ..wire.parsing.limits import ATTEMPTS_SKIPPED_MIN
 from .calls import Call, as_called
 from .results import result
 from .tasks_api import (
@@ -122,6 +123,7 @@ def _result(task: Any, call: Call, ctx: Context) -> Any:
         except (QuorateError, TaskResultDoesNotExist) as error:
             logger.warning("job %s knows nothing of its earlier attempts: %s", ctx.job_id, error)
     now = timezone.now()
+    earlier = ctx.attempt - 1 if ctx.attempt <= ATTEMPTS_SKIPPED_MIN else ctx.failures
     return result(
         as_called(task, call, ctx.queue, call.backend),
         call.backend,
@@ -130,5 +132,5 @@ def _result(task: Any, call: Call, ctx: Context) -> Any:
         status=TaskResultStatus.RUNNING,
         started_at=now,
         last_attempted_at=now,
-        worker_ids=[""] * (ctx.attempt - 1) + [ctx.worker_id],
+        worker_ids=[""] * earlier + [ctx.worker_id],
     )

@@ -116,6 +116,12 @@ def test_an_argument_that_a_worker_does_not_know_waits_for_another_worker() -> N
         stub = ContextStub(attempt=40, failures=2)
         with pytest.raises(PayloadInvalid, match="unknown field `channel`"):
             _read(_task(one_number), raw)
+        stub = ContextStub(attempt=31_000_001)  # the first attempt after a restore
+        with pytest.raises(RetryLater):
+            _read(_task(one_number), raw)
+        stub = ContextStub(attempt=31_000_040)
+        with pytest.raises(PayloadInvalid):
+            _read(_task(one_number), raw)
     finally:
         CURRENT.reset(token)
 

@@ -134,8 +134,14 @@ class ImmediateDispatch:
             run = range(job_ids[0], job_ids[-1] + 1)
             if [*run] == job_ids and delivery.pass_on(session, [run], reserved):
                 return
-        # Nobody else assigns a job for the first time: the number tells this attempt from later.
-        rows = [r for r in self._raft.state.tables.jobs.rows_of(job_ids) if r.attempt == 1]
+        # Only first attempts are assigned here, so a higher number belongs to a later assignment.
+        # The first attempt of a job that came with a backup is not number 1.
+        state = self._raft.state
+        rows = [
+            row
+            for row in state.tables.jobs.rows_of(job_ids)
+            if row.attempt == state.first_attempt(row.id)
+        ]
         delivery.deliver(session, rows, reserved)
 
     def miss(self, session: Session, reserved: int, error: Exception) -> None:

@@ -215,7 +215,8 @@ class _Reader:
             if id(job.kind) in self._left_out:
                 continue
             kind = self.kinds.of(*job.kind.lane, job.kind.spec.priority, apart)
-            came_ms = job.run_at_ms if job.attempt <= 1 else job.created_ms
+            is_first = job.attempt <= self._state.first_attempt(job.id)
+            came_ms = job.run_at_ms if is_first else job.created_ms
             self._see_new(job.kind.lane, kind, 1, came_ms - self._now_ms)
             pool = self._force.of_worker.get(job.worker_id, -1)
             if pool >= 0 and busy[pool] >= self._force.pools[pool].slots:

@@ -35,6 +35,7 @@ from cluster.policy.dispatch import shut
 from cluster.policy.overload import HELD_FROM
 from cluster.projections.job_facts import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
+from quorate.wire.parsing.limits import ATTEMPTS_SKIPPED_MIN
 from quorate.wire.parsing.releases import RELEASE
 
 routes = Routes("jobs")
@@ -296,7 +297,10 @@ def _past(services: Services, view: JobView) -> str:
         text += f"; it waits for {', '.join(things[:10])}"
     if view.state == lifecycle.RUNNING:
         text += "".join(f"; {waits}" for waits, _ in waits_of(services, view))
-    if view.attempt > 1:
+    first = services.raft.state.first_attempt(view.id)
+    if first > 1 and view.attempt >= ATTEMPTS_SKIPPED_MIN:
+        text += "; the job was restored from a backup, and a restore skips attempt numbers"
+    elif view.attempt > 1:
         text += f"; {view.attempt - 1} attempts came before"
     elif delayed_s >= 1:
         text += f"; it was submitted {delayed_s:g} s before that moment"

@@ -10,9 +10,13 @@ from actor_rig import SPEC, FakeSink, Rig, virtual
 from cluster.actors.dispatch.immediate import TAKERS_MAX
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.backup.restored_state import detach
+from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
     AssignNew,
+    Batch,
+    BeginLife,
     CancelJobs,
     DrainWorker,
     JobGroup,
@@ -22,6 +26,7 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import rate_of
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import Result, Submitted
@@ -379,3 +384,21 @@ async def test_a_queue_whose_jobs_have_homes_is_left_to_who_knows_these() -> Non
     await submit(rig, work())
     await asyncio.sleep(0.1)
     assert assigned_anew(rig) == [] and assigned_later(rig) == [1]
+
+
+@virtual
+async def test_a_restored_job_reaches_its_worker_when_its_dependency_completes() -> None:
+    rig = await leading()
+    first = await rig.submit()
+    waiting = LinkedGroup(JobSpec("work"), [b"null"], depends_on=(Dependency(first),))
+    await rig.proposer.propose(SubmitLinked([waiting]))
+    state = rig.raft.state
+    detach(state)
+    apply(state, Batch(state.epoch, state.now_ms, [BeginLife(1_000_000, 7_000)]))
+    worker_id, sink = await free_worker(rig, 4)
+    attempt = state.tables.jobs[first].attempt
+    assert attempt > 7_000
+    await rig.registry.complete(worker_id, [first], [attempt], None, None)
+    await asyncio.sleep(0.1)
+    assert assigned_later(rig) == [first], "the second job is assigned by the entry of the result"
+    assert sink.ids() == [first, first + 1]
