@@ -133,7 +133,7 @@ def expected(state: State, name: str, due_ms: int, effects: Effects) -> None:
 @reduces(PutCheckin)
 def put_checkin(state: State, command: PutCheckin, effects: Effects) -> Result:
     table, row = checkins(state), command.row
-    if not table.has_room(row.name):
+    if not table.has_room(state, row.name):
         return Rejected.FULL
     old = table.find(row.name)
     if old is None:

@@ -21,6 +21,7 @@ from cluster.machine.base.levels import SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered, Search, names_after
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.results import DONE, Locked, Rejected, Result
 from cluster.plan import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-LOCKS_MAX = 100_000
+LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
 QUEUED_MAX = 1_000  # for one lock
 NAME_CHARACTERS_MAX = 200
 EXTENDED_AT_ONCE = 500
@@ -124,9 +125,12 @@ class Locks(Rows[str, Lock]):
         super().__init__()
         self._rows = self.by_name = Ordered[str, Lock]()
         self._wanted: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
+        self.usage = Usage()
 
     def put(self, row: Lock) -> None:
         old = self.by_name.get(row.name)
+        if old is None:
+            self.usage.add(prefix_owner(row.name))
         known = old.queue if old is not None else ()
         if row.queue[: len(known)] != known:
             self._forget_wishes(row.name)
@@ -138,6 +142,11 @@ class Locks(Rows[str, Lock]):
     def drop(self, name: str) -> None:
         self._forget_wishes(name)
         del self.by_name[name]
+        self.usage.add(prefix_owner(name), -1)
+
+    def may_add(self, state: State, name: str) -> bool:
+        """Whether the table has room for a new lock of this name."""
+        return self.usage.has_room(state, prefix_owner(name), 1, limit=LOCKS_MAX, share=LOCKS_SHARE)
 
     def _forget_wishes(self, name: str) -> None:
         old = self.by_name.get(name)
@@ -291,7 +300,7 @@ def size_lock(state: State, command: SizeLock, effects: Effects) -> Result:
     if row is None:
         if command.size == 1:
             return DONE
-        if len(table) >= LOCKS_MAX:
+        if not table.may_add(state, command.name):
             return Rejected.FULL
         row = Lock(command.name)
     table.put(row)
@@ -304,7 +313,7 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
     table = state.tables.locks
     name, owner, ttl_ms = command.name, command.owner, max(command.ttl_ms, 1)
     row = table.by_name.get(name)
-    if row is None and len(table) >= LOCKS_MAX:
+    if row is None and not table.may_add(state, name):
         return Rejected.FULL
     row = row or Lock(name)
     holder = row.find(owner)
@@ -434,4 +443,12 @@ NOUN = Noun(
     look=_look,
     of_tenants=("lock",),
     forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            f"At most {QUEUED_MAX:,} owners can wait for one lock, and the cluster holds "
+            f"{LOCKS_MAX:,} locks. Beyond that, each tenant has a guaranteed share of "
+            f"{LOCKS_SHARE:,} locks. Try again when some have been released.",
+        )
+    },
 )

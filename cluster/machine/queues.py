@@ -11,11 +11,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.own_tasks import OF_TENANT, all_tasks, audited_name, own_task
+from cluster.machine.access.own_tasks import (
+    OF_TENANT,
+    all_tasks,
+    audited_name,
+    own_task,
+    task_owner,
+)
 from cluster.machine.base.levels import REPAIRS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count
 
@@ -23,7 +30,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-CONTROLS_MAX = 10_000
+CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
 NAME_CHARACTERS_MAX = 200
 EVERY = "*"  # as a queue that is paused: all of them, from level SHARING on
 # Queue and name of what alerts tell people: who pauses everything wants to hear of it most.
@@ -51,6 +58,10 @@ class Control(Struct, array_like=True, frozen=True, gc=False):
     paused_ms: int = 0  # since when; 0: it is not paused
     note: str = ""
     jobs_max: Count = 0
+
+    @property
+    def owner(self) -> str:
+        return prefix_owner(self.name) if self.kind == "queue" else task_owner(self.name)
 
     @property
     def says_nothing(self) -> bool:
@@ -81,6 +92,7 @@ class Controls(Rows[tuple[str, str], Control]):
         self.paused_tasks: set[str] = set()
         self.paused_own: set[str] = set()  # those of them that belong to a tenant
         self.knows_tenants = True  # False before HOLDS
+        self.usage = Usage()
 
     def find(self, kind: Kind, name: str) -> Control:
         return self._rows.get((kind, name)) or Control(kind, name)
@@ -94,6 +106,7 @@ class Controls(Rows[tuple[str, str], Control]):
             else:
                 names.discard(row.name)
         named = self.queues if row.kind == "queue" else self.tasks
+        self.usage.add(row.owner, (not row.says_nothing) - (row.name in named))
         if row.says_nothing:
             self._rows.pop((row.kind, row.name), None)
             named.pop(row.name, None)
@@ -141,7 +154,9 @@ class Controls(Rows[tuple[str, str], Control]):
 def set_control(state: State, command: SetControl, effects: Effects) -> Result:
     table = state.tables.controls
     old = table.find(command.kind, command.name)
-    if old.says_nothing and len(table) >= CONTROLS_MAX:
+    if old.says_nothing and not table.usage.has_room(
+        state, old.owner, 1, limit=CONTROLS_MAX, share=CONTROLS_SHARE
+    ):
         return Rejected.FULL
     paused_ms, note = old.paused_ms, old.note
     if command.paused is not None:
@@ -181,4 +196,15 @@ NOUN = Noun(
     look=_look,
     of_tenants=("queue", "task"),
     forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            full_text(
+                "paused or bounded queues and tasks",
+                CONTROLS_MAX,
+                CONTROLS_SHARE,
+                "Resume one, or remove its bound, first.",
+            ),
+        )
+    },
 )

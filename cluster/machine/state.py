@@ -12,7 +12,7 @@ from cluster.machine.jobs.ending.needs import with_needs
 from cluster.machine.jobs.ending.stopping import Stopping
 from cluster.machine.jobs.keys.unique import release_unique
 from cluster.machine.jobs.spending import with_spent
-from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, REPAIRS
+from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
 from cluster.machine.limits.breakers import stop_trying
 from cluster.machine.results import Submitted
 from cluster.machine.tables import Block, Job, Slice, Tables, Totals, new_row
@@ -79,6 +79,7 @@ class State:
         self.tables.limits.fills_in = level >= CORRECTIONS
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= HOLDS
         self.tables.starts.makes_up = level >= BILLS
+        self.tables.workflows.has_shares = level >= ISOLATION
 
     @property
     def has_holds(self) -> bool:

@@ -24,6 +24,7 @@ from cluster.machine.base.named import (
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.records import lists_by_weight
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
 
@@ -38,6 +39,7 @@ ACTIVATIONS_MAX = 100
 TAGS_MAX = 100
 SHARED_MAX = 100
 BYTES_MAX = 256 << 20  # of all: they lie in the memory of every node
+BYTES_SHARE = 4 << 20  # that each tenant can have beyond that limit
 ROW_BYTES = 500
 
 Text = Annotated[str, Meta(max_length=1_000)]
@@ -129,12 +131,12 @@ class Templates(NamedRows[Template]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.size = 0  # of all, in bytes
+        self.bytes = Usage()
         self.shared = SortedSet()  # names of those that others may use
 
     def put(self, row: Template) -> None:
         old = self.find(row.name)
-        self.size += row.size - (old.size if old is not None else 0)
+        self.bytes.add(prefix_owner(row.name), row.size - (old.size if old is not None else 0))
         super().put(row)
         if row.shared:
             self.shared.add(row.name)
@@ -142,7 +144,7 @@ class Templates(NamedRows[Template]):
             self.shared.discard(row.name)
 
     def drop(self, name: str) -> None:
-        self.size -= self._rows[name].size
+        self.bytes.add(prefix_owner(name), -self._rows[name].size)
         self.shared.discard(name)
         super().drop(name)
 
@@ -164,7 +166,7 @@ class Templates(NamedRows[Template]):
             )  # fmt: skip
 
     def check(self) -> None:
-        assert self.size == sum(row.size for row in self.rows()), "templates of another size"
+        assert self.bytes.total == sum(row.size for row in self.rows()), "templates of another size"
         assert [*self.shared] == sorted(row.name for row in self.rows() if row.shared), (
             "shared ones"
         )
@@ -205,7 +207,10 @@ def store_template(state: State, command: StoreTemplate, effects: Effects) -> Re
     old = table.find(command.name) or Template(command.name)
     if command.expected not in (0, old.active):
         return Rejected.STALE_VERSION
-    is_full = not table.has_room(command.name) or table.size + len(command.content) > BYTES_MAX
+    owner, size = prefix_owner(command.name), len(command.content)
+    is_full = not table.has_room(state, command.name) or not table.bytes.has_room(
+        state, owner, size, limit=BYTES_MAX, share=BYTES_SHARE
+    )
     if is_full or (command.source not in ("", *old.tags) and len(old.tags) >= TAGS_MAX):
         return Rejected.FULL
     known = next((each for each in old.versions if each.digest == command.digest), None)
@@ -307,5 +312,14 @@ NOUN = Noun(
     of_tenants=("template",),
     forget=_forget,
     sealed={StoreTemplate: ("content",)},
-    refusals=named_refusals("template", "unknown_template", Templates),
+    refusals={
+        **named_refusals("template", "unknown_template", Templates),
+        Rejected.FULL: (
+            "conflict",
+            f"A template has at most {TAGS_MAX} tags, and the cluster holds {Templates.rows_max:,} "
+            f"templates with {BYTES_MAX >> 20} MiB in all. Beyond that, each tenant has a "
+            f"guaranteed share of {Templates.rows_share} templates with {BYTES_SHARE >> 20} MiB. "
+            "Nothing was stored. Delete a tag or a template first.",
+        ),
+    },
 )

@@ -172,6 +172,7 @@ async def test_who_has_all_that_there_may_be_hears_what_to_do(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Checkins, "rows_max", 1)
+    monkeypatch.setattr(Checkins, "rows_share", 1)
     await made(api)
     answer = await api("PUT", "/v1/checkins/other", HOURLY)
     assert answer.json["detail"].endswith("delete one first")

@@ -27,7 +27,7 @@ class DeleteSnippet(Delete, frozen=True, tag=131):
 class Snippets(NamedRows[Snippet]):
     section = "snippets"
     row = Snippet
-    rows_max = 3
+    rows_max, rows_share = 3, 1
 
 
 NOUN = named_noun(

@@ -24,6 +24,8 @@ from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.slices import Slices
 from cluster.clock import Clock
 from cluster.machine.alerts.table import Alert, NoteSuccess
+from cluster.machine.base.shares import prefix_owner
+from cluster.machine.levels import ISOLATION
 from cluster.machine.queues import MESSAGES
 from cluster.projections.outcomes import Outcomes
 from cluster.raft_state import RaftState
@@ -114,12 +116,17 @@ class AlertWatch(Actor):
     def _room(self, alert: Alert) -> int:
         """For new incidents of an alert that may have thousands, so that none of another alert or
         tenant finds its place taken."""
-        table = self._raft.state.tables.incidents.open
+        state = self._raft.state
+        table = state.tables.incidents.open
+        guaranteed = 0
+        if state.level >= ISOLATION:
+            used = state.tables.incidents.usage.of_tenant(state, prefix_owner(alert.name))
+            guaranteed = max(OF_TENANT_MAX - used, 0)
         beginning = alert.subject.removesuffix(EACH)
         if not beginning:
-            return max(FULL_FOR_ALL - len(table), 0)
+            return max(FULL_FOR_ALL - len(table), guaranteed)
         taken = sum(name.startswith(beginning) for name, _ in table)
-        return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), 0)
+        return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), guaranteed)
 
     def _judge(self, alert: Alert, subject: str, measures: Measures) -> list[Turn]:
         """What becomes of it now, if anything does."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sized
+from collections.abc import Container, Mapping, Sized
 from itertools import chain, islice, repeat
 from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.base.shares import prefix_owner
 from cluster.machine.commands import PurgeDead
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
@@ -85,7 +86,8 @@ class DeadLetterPruner(Actor):
         """How many each queue has to give."""
         tables = self._raft.state.tables
         if len(tables.dead) > self._total_max:
-            return shares(tables.dead.by_queue, self._queue_max, self._total_max)
+            queues, tenants = tables.dead.by_queue, tables.keys.tenants
+            return tenant_shares(queues, tenants, self._queue_max, self._total_max)
         counts = {name: len(tables.dead.by_queue.get(name, ())) for name in self._touched}
         return {
             n: count - self._queue_max for n, count in counts.items() if count > self._queue_max
@@ -115,11 +117,31 @@ class DeadLetterPruner(Actor):
             self._saying = asyncio.get_running_loop().call_later(SAY_SECONDS, self._say)
 
 
+def tenant_shares(
+    queues: Mapping[str, Sized], tenants: Container[str], queue_max: int, total_max: int
+) -> dict[str, int]:
+    """How many dead letters each queue gives when all together have too many. The room is divided
+    among the tenants first, so that a tenant with many queues takes none from one with few."""
+    of_tenant: dict[str, dict[str, Sized]] = {}
+    for name, letters in queues.items():
+        owner = prefix_owner(name)
+        of_tenant.setdefault(owner if owner in tenants else "", {})[name] = letters
+    kept = {
+        tenant: range(sum(min(len(letters), queue_max) for letters in own.values()))
+        for tenant, own in of_tenant.items()
+    }
+    # Some room is made beside, so that not every death makes the pruner look at every queue.
+    cut = shares(kept, total_max, total_max - total_max // 100)
+    given: dict[str, int] = {}
+    for tenant, own in of_tenant.items():
+        given |= shares(own, queue_max, len(kept[tenant]) - cut.get(tenant, 0))
+    return given
+
+
 def shares(queues: Mapping[str, Sized], queue_max: int, total_max: int) -> dict[str, int]:
-    """What each queue gives when all together have too many: those with the most are cut down to
-    one height, and whoever is below it gives nothing. Makes some room beside, as it looks at every
-    queue and is not to do so at every death."""
-    room, height = total_max - total_max // 100, queue_max
+    """How many each queue gives so that `total_max` are left: the longest queues are cut down to
+    one height, and a queue below that height gives nothing."""
+    room, height = total_max, queue_max
     counts = sorted(min(len(letters), queue_max) for letters in queues.values())
     for position, count in enumerate(counts):
         share = room // (len(counts) - position)
@@ -127,7 +149,7 @@ def shares(queues: Mapping[str, Sized], queue_max: int, total_max: int) -> dict[
             height = share
             break
         room -= count
-    surplus = sum(map(len, queues.values())) - (total_max - total_max // 100)
+    surplus = sum(map(len, queues.values())) - total_max
     given = {}
     for name, letters in sorted(queues.items(), key=lambda queue: len(queue[1]), reverse=True):
         least, most = len(letters) - queue_max, len(letters) - height

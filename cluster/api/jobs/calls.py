@@ -52,6 +52,7 @@ REFUSED = {
     ),
     Rejected.AFTER_REFUSED: ("again", "what came before it was refused: say it again"),
 }
+NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
 _read = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
@@ -76,9 +77,12 @@ def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
     tenant = services.data_keys.owner_of(queue)
     if not who.tenant and tenant != NO_TENANT:
         prefix = prefix_of(tenant)
-        told = told._replace(
-            tenant=tenant, prefix=prefix, queues=frozenset((f"{prefix}*",)), beginnings=(prefix,)
-        )
+        queues = frozenset((f"{prefix}*",))
+        if who.queues and not prefix.startswith(who.beginnings):
+            # The key is for a part of the tenant's queues, and its jobs get no more than that.
+            queues = frozenset(each for each in who.queues if each.startswith(prefix)) or NO_QUEUE
+        beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
+        told = told._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
     token = WHO.set(told)
     try:
         yield

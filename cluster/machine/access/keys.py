@@ -13,10 +13,11 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.roles import Role
-from cluster.machine.base.levels import SHARING
+from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage
+from cluster.machine.base.shares import Usage, full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-KEYS_MAX = 10_000
+KEYS_MAX, KEYS_SHARE = 10_000, 100
 KEPT_EXPIRED_MS = 30 * 86_400_000  # so that people see why something was refused
 KEPT_SESSION_MS = 3_600_000  # there may be thousands a day
 SESSIONS_MAX = 20  # of one person or program; then the oldest ends
@@ -209,7 +210,11 @@ def add_key(state: State, command: AddKey, effects: Effects) -> Result:
     keys.forget_expired(state.now_ms)
     if command.key.is_session:
         keys.make_room(command.key)
-    if len(keys) >= KEYS_MAX:
+    tenant = command.key.tenant
+    if tenant and tenant not in keys.tenants and state.level >= ISOLATION:
+        if len(keys.tenants) >= tenants_max(state):
+            return Rejected.TOO_MANY
+    elif not keys.usage.has_room(state, tenant, 1, limit=KEYS_MAX, share=KEYS_SHARE):
         return Rejected.FULL
     keys.put(replace(command.key, created_ms=state.now_ms))
     return DONE
@@ -288,6 +293,8 @@ NOUN = Noun(
     forget=_forget,
     refusals={
         Rejected.UNKNOWN_KEY: ("unknown_key", "no key has this id"),
+        Rejected.FULL: ("conflict", full_text("keys", KEYS_MAX, KEYS_SHARE, "Revoke one first.")),
+        Rejected.TOO_MANY: ("conflict", TOO_MANY_TENANTS),
         Rejected.LAST_ADMIN: (
             "conflict",
             "without it nobody could make keys any more: first make another key of role admin that "

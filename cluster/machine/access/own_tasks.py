@@ -24,6 +24,12 @@ def own_task(lane: tuple[str, str]) -> str:
     return named(tenant, lane[1]) if dot else ""
 
 
+def task_owner(task: str) -> str:
+    """The tenant in a name that `named` has made, or "" for a plain task name."""
+    tenant, separator, _ = task.partition(OF_TENANT)
+    return tenant if separator else ""
+
+
 def told(task: str) -> str:
     """For who sees all tenants: as their queues are told."""
     return task.replace(OF_TENANT, ".")

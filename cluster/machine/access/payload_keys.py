@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.roles import TenantName
-from cluster.machine.base.levels import SHARING
+from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
 from cluster.machine.results import DONE, Rejected, Result
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 BOX_BYTES_MAX = 1_000
-PAYLOAD_KEYS_MAX = 1_000
 
 Box = Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)]
 
@@ -77,8 +77,11 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
     row = table.find(command.tenant)
     if command.expected != (row.box if row is not None else b""):
         return Rejected.CONFLICT
-    if row is None and len(table) >= PAYLOAD_KEYS_MAX:
-        return Rejected.FULL
+    if row is None and len(table) >= tenants_max(state):
+        # The empty rows that deleted tenants leave take no place of a living one.
+        living = sum([bool(each.box) for each in table.rows()])
+        if state.level < ISOLATION or living >= tenants_max(state):
+            return Rejected.FULL
     made_ms = state.now_ms if row is None else row.made_ms
     table.put(PayloadKey(command.tenant, command.box, command.is_used, made_ms))
     return DONE
@@ -103,4 +106,5 @@ NOUN = Noun(
     look=_look,
     tenants=("payload key of",),
     forget=_forget,
+    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
 )

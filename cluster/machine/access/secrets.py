@@ -13,6 +13,7 @@ from cluster.machine.base.levels import SHARING
 from cluster.machine.base.named import NamedRows, forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.shares import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 
@@ -50,7 +51,7 @@ class Secrets(NamedRows[Secret]):
 
     section = "secrets"
     row = Secret
-    rows_max = 10_000
+    rows_max, rows_share = 10_000, 100
 
     def check(self) -> None:
         assert all(row.box for row in self.rows()), "a secret without a value"
@@ -64,7 +65,7 @@ def set_secret(state: State, command: SetSecret, effects: Effects) -> Result:
             return Rejected.UNKNOWN_SECRET
         table.drop(command.name)
         return DONE
-    if not table.has_room(command.name):
+    if not table.has_room(state, command.name):
         return Rejected.FULL
     table.put(Secret(command.name, command.box, state.now_ms))
     return DONE
@@ -78,5 +79,8 @@ NOUN = Noun(
     shown=lambda row: {"changed_ms": row.changed_ms},
     of_tenants=("secret",),
     forget=forget_named(Secrets),
-    refusals={Rejected.UNKNOWN_SECRET: ("unknown_secret", "no secret has this name")},
+    refusals={
+        Rejected.UNKNOWN_SECRET: ("unknown_secret", "no secret has this name"),
+        Rejected.FULL: ("conflict", full_text("secrets", Secrets.rows_max, Secrets.rows_share)),
+    },
 )

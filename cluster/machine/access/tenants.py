@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.access.roles import TenantName
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.registry import Rows, reduces
 from cluster.machine.results import DONE, Rejected, Result
@@ -21,7 +21,16 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-TENANTS_MAX = 1_000
+TENANTS_MAX = 10_000
+TENANTS_MAX_BEFORE_ISOLATION = 1_000
+TOO_MANY_TENANTS = (
+    f"A cluster holds at most {TENANTS_MAX:,} tenants ({TENANTS_MAX_BEFORE_ISOLATION:,} below "
+    f"feature level {ISOLATION}). Nothing was stored. Delete a tenant first."
+)
+
+
+def tenants_max(state: State) -> int:
+    return TENANTS_MAX if state.level >= ISOLATION else TENANTS_MAX_BEFORE_ISOLATION
 
 
 class Tenant(Struct, array_like=True, frozen=True, gc=False):
@@ -73,7 +82,7 @@ class Tenants(Rows[str, Tenant]):
 @reduces(SetQuotas)
 def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     table = state.tables.tenants
-    if len(table) >= TENANTS_MAX and table.find(command.tenant.name).says_nothing:
+    if len(table) >= tenants_max(state) and table.find(command.tenant.name).says_nothing:
         return Rejected.FULL
     table.put(command.tenant)
     return DONE
@@ -105,4 +114,5 @@ NOUN = Noun(
     look=_look,
     tenants=("tenant",),
     forget=_forget,
+    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
 )

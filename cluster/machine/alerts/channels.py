@@ -11,6 +11,7 @@ from cluster.machine.base.levels import HOLDS, SHARING
 from cluster.machine.base.named import Name, NamedRows, forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.shares import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 
@@ -58,7 +59,7 @@ class Channels(NamedRows[Channel]):
 
     section = "channels"
     row = Channel
-    rows_max = 1_000
+    rows_max, rows_share = 1_000, 50
     moments = ("changed_ms", "tried_ms", "broken_ms")
 
 
@@ -66,13 +67,14 @@ class Channels(NamedRows[Channel]):
 def set_channel(state: State, command: SetChannel, effects: Effects) -> Result:
     table, name = state.tables.channels, command.name
     if command.channel is not None:
-        if not table.has_room(name):
+        if not table.has_room(state, name):
             return Rejected.FULL
         table.put(replace(command.channel, name=name, changed_ms=state.now_ms))
         return DONE
     if any(name in alert.notify for alert in state.tables.alerts.rows()):
         return Rejected.IN_USE
-    table.by_name.pop(name, None)
+    if table.find(name) is not None:
+        table.drop(name)
     return DONE
 
 
@@ -102,5 +104,8 @@ NOUN = Noun(
     shown=lambda row: {"kind": row.kind, "changed_ms": row.changed_ms},
     of_tenants=("channel",),
     forget=forget_named(Channels),
-    refusals={Rejected.IN_USE: ("in_use", "an alert uses it: change that first")},
+    refusals={
+        Rejected.IN_USE: ("in_use", "an alert uses it: change that first"),
+        Rejected.FULL: ("conflict", full_text("channels", Channels.rows_max, Channels.rows_share)),
+    },
 )

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.machine.alerts.table import JOBS_KEPT, OPEN_MAX, Incident, Move, MoveIncident
+from cluster.machine.alerts.table import (
+    JOBS_KEPT,
+    OPEN_MAX,
+    OPEN_SHARE,
+    Incident,
+    Move,
+    MoveIncident,
+)
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.shares import prefix_owner
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.moves import create_group
 from cluster.machine.results import DONE, Rejected, Result
@@ -29,7 +37,8 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
     if command.moves != moves or command.to not in LEGAL[stands] or not is_known:
         return Rejected.STALE_VERSION
     if row is None:
-        if len(table.open) >= OPEN_MAX:
+        owner = prefix_owner(command.alert)
+        if not table.usage.has_room(state, owner, 1, limit=OPEN_MAX, share=OPEN_SHARE):
             return Rejected.FULL
         row = Incident(state.next_job_id, command.alert, command.subject, "", now_ms)
         state.next_job_id += 1

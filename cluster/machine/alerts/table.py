@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import HOLDS, SHARING
+from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, full_text, prefix_owner
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 OPEN_MAX = 1_000  # incidents at a time
+OPEN_SHARE = 150  # open incidents that each tenant can have beyond that limit
 OVER_MAX = 1_000  # incidents that are remembered
 JOBS_KEPT = 100  # of an incident, which tell of it
 
@@ -106,7 +108,7 @@ class Alerts(NamedRows[Alert]):
 
     section = "alerts"
     row = Alert
-    rows_max = 1_000
+    rows_max, rows_share = 1_000, 50
     moments = ("changed_ms", "succeeded_ms")
 
 
@@ -121,6 +123,7 @@ class Incidents(Rows[int, Incident]):
         super().__init__()
         self.by_id = self._rows
         self.open: dict[tuple[str, str], int] = {}
+        self.usage = Usage()  # of open incidents
 
     def find(self, alert: str, subject: str) -> Incident | None:
         """The one that goes on."""
@@ -129,6 +132,8 @@ class Incidents(Rows[int, Incident]):
 
     def put(self, row: Incident) -> None:
         self.by_id[row.id] = row
+        was_open = (row.alert, row.subject) in self.open
+        self.usage.add(prefix_owner(row.alert), (not row.over_ms) - was_open)
         if not row.over_ms:
             self.open[row.alert, row.subject] = row.id
             return
@@ -138,6 +143,12 @@ class Incidents(Rows[int, Incident]):
 
     def drop(self, row: Incident) -> None:
         del self.by_id[row.id], self.open[row.alert, row.subject]
+        self.usage.add(prefix_owner(row.alert), -1)
+
+    def forget_closed(self, prefix: str) -> None:
+        """Drop the closed incidents of the alerts whose names have this prefix."""
+        for row in [row for row in self.rows() if row.over_ms and row.alert.startswith(prefix)]:
+            del self.by_id[row.id]
 
     def check(self) -> None:
         going_on = {(row.alert, row.subject): row.id for row in self.rows() if not row.over_ms}
@@ -149,11 +160,12 @@ class Incidents(Rows[int, Incident]):
 def set_alert(state: State, command: SetAlert, effects: Effects) -> Result:
     table, name = state.tables.alerts, command.name
     if command.alert is not None:
-        if not table.has_room(name):
+        if not table.has_room(state, name):
             return Rejected.FULL
         table.put(replace(command.alert, name=name, changed_ms=state.now_ms))
         return DONE
-    table.by_name.pop(name, None)
+    if table.find(name) is not None:
+        table.drop(name)
     incidents = state.tables.incidents
     for row in [each for each in incidents.rows() if each.alert == name and not each.over_ms]:
         if row.fired_ms:
@@ -193,6 +205,8 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         elif others != row.notify:
             set_alert(state, SetAlert(row.name, replace(row, notify=others)), effects)
         yield
+    if state.level >= ISOLATION:
+        state.tables.incidents.forget_closed(prefix)
 
 
 NOUN = Noun(
@@ -205,4 +219,5 @@ NOUN = Noun(
     reducers=("alerts.incidents",),
     of_tenants=("alert",),
     forget=_forget,
+    refusals={Rejected.FULL: ("conflict", full_text("alerts", Alerts.rows_max, Alerts.rows_share))},
 )

@@ -16,6 +16,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.noun import Forget, Noun
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count
 
@@ -29,26 +30,34 @@ Row = TypeVar("Row", bound=Struct)
 
 
 class NamedRows(Rows[str, Row]):
-    """In the order of names, at most `rows_max`."""
+    """Rows in the order of their names. The table holds `rows_max` rows, and beyond that limit each
+    tenant still has room for `rows_share` rows of its own: see `shares`."""
 
     rows_max: ClassVar[int]
+    rows_share: ClassVar[int] = 500
     moments: ClassVar[tuple[str, ...]] = ("changed_ms",)
 
     def __init__(self) -> None:
         super().__init__()
         self._rows = self.by_name = SortedDict()
+        self.usage = Usage()
 
     def find(self, name: str) -> Row | None:
         return self._rows.get(name)
 
-    def has_room(self, name: str) -> bool:
-        return name in self._rows or len(self._rows) < self.rows_max
+    def has_room(self, state: State, name: str) -> bool:
+        return name in self._rows or self.usage.has_room(
+            state, prefix_owner(name), 1, limit=self.rows_max, share=self.rows_share
+        )
 
     def put(self, row: Any) -> None:
+        if row.name not in self._rows:
+            self.usage.add(prefix_owner(row.name))
         self._rows[row.name] = row
 
     def drop(self, name: str) -> None:
         del self._rows[name]
+        self.usage.add(prefix_owner(name), -1)
 
     def skip_versions(self, count: int) -> None:
         """Clients of another life of the cluster may know the versions that would come next."""
@@ -98,7 +107,7 @@ def named_noun(
         old: Any = rows.find(new.name)
         if command.expected_version not in (0, old.version if old is not None else -1):
             return Rejected.STALE_VERSION
-        if not rows.has_room(new.name):
+        if not rows.has_room(state, new.name):
             return Rejected.FULL
         version = old.version + 1 if old is not None else state.first_version
         rows.put(replace(new, version=version, changed_ms=state.now_ms))
@@ -131,10 +140,9 @@ def named_noun(
 def named_refusals(
     name: str, unknown: str, table: type[NamedRows[Any]]
 ) -> dict[Rejected, tuple[str, str]]:
-    full = f"there are {table.rows_max} {name}s, and no more may be: delete one first"
     return {
         Rejected.UNKNOWN: (unknown, f"no {name} has this name"),
-        Rejected.FULL: ("conflict", full),
+        Rejected.FULL: ("conflict", full_text(f"{name}s", table.rows_max, table.rows_share)),
     }
 
 

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.columns import same_length
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import NONE_REFUSED, Result, Settled
 
@@ -25,12 +26,14 @@ if TYPE_CHECKING:
 
 STORED_BYTES_MAX = 24 * 1024  # encrypted ones are longer
 TOTAL_BYTES_MAX = 256 << 20  # they lie in the memory of every node; what comes on top is refused
+BYTES_SHARE = 4 << 20  # that each tenant can have beyond that limit
 
 
-class Checkpoint(Struct, array_like=True, frozen=True, gc=False):
+class Checkpoint(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     job_id: int
     state: bytes
     attempt: int = 0  # that has come so far
+    owner: str = ""  # in whose share it counts; always empty below level ISOLATION
 
 
 class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
@@ -55,18 +58,22 @@ class Checkpoints:
     def __init__(self) -> None:
         self.states: dict[int, bytes] = {}  # by job; only to be read elsewhere
         self._attempts: dict[int, int] = {}  # by job: which one has come so far
-        self._bytes = 0
+        self._owners: dict[int, str] = {}  # by job, unless the owner is ""
+        self.usage = Usage()  # in bytes
 
     def __len__(self) -> int:
         return len(self.states)
 
     def rows(self) -> Iterator[Checkpoint]:
-        by = self._attempts
-        return (Checkpoint(job_id, state, by[job_id]) for job_id, state in self.states.items())
+        return map(self.row_of, self.states)
+
+    def row_of(self, job_id: int) -> Checkpoint:
+        owner = self._owners.get(job_id, "")
+        return Checkpoint(job_id, self.states[job_id], self._attempts[job_id], owner)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
-            self.put(row.job_id, row.state, row.attempt)
+            self._store(row)
 
     def find(self, job_id: int) -> bytes:
         """Empty if it has none."""
@@ -80,28 +87,37 @@ class Checkpoints:
         """Whether this attempt has come further than those before it."""
         return self._attempts.get(job_id) == attempt
 
-    def put(self, job_id: int, state: bytes, attempt: int) -> bool:
+    def put(self, state: State, row: Checkpoint) -> bool:
         """False if there is no room."""
-        before = self.find(job_id)
-        grown = len(state) - len(before)
-        if grown > 0 and self._bytes + grown > TOTAL_BYTES_MAX:
+        before = self.find(row.job_id)
+        grown = len(row.state) - len(before)
+        if grown > 0 and not self.usage.has_room(
+            state, row.owner, grown, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
+        ):
             return False
-        if not state:
-            self.drop(job_id)
-        elif state != before:
-            self._bytes += grown
-            self.states[job_id], self._attempts[job_id] = state, attempt
+        if not row.state:
+            self.drop(row.job_id)
+        elif row.state != before:
+            self._store(row)
         return True
 
+    def _store(self, row: Checkpoint) -> None:
+        self.usage.add(self._owners.pop(row.job_id, ""), -len(self.find(row.job_id)))
+        self.usage.add(row.owner, len(row.state))
+        self.states[row.job_id], self._attempts[row.job_id] = row.state, row.attempt
+        if row.owner:
+            self._owners[row.job_id] = row.owner
+
     def drop(self, job_id: int) -> None:
-        self._bytes -= len(self.states.pop(job_id, b""))
-        self._attempts.pop(job_id, None)
+        if job_id in self.states:
+            self.usage.add(self._owners.pop(job_id, ""), -len(self.states.pop(job_id)))
+            del self._attempts[job_id]
 
     def set_back(self, shift: Shift) -> None:
         """Checkpoints have no times."""
 
     def check(self) -> None:
-        assert self._bytes == sum(map(len, self.states.values())), "bytes of checkpoints"
+        assert self.usage.total == sum(map(len, self.states.values())), "bytes of checkpoints"
         assert all(self.states.values()), "an empty checkpoint"
         assert self.states.keys() == self._attempts.keys(), "checkpoints of no attempt"
 
@@ -114,13 +130,16 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
         command.job_ids, command.attempts, command.states, strict=True
     ):
         job = jobs.row(job_id)
-        is_held = (
-            job is not None
-            and job.state == lifecycle.RUNNING
-            and job.attempt == attempt
-            and command.worker_id in (0, job.worker_id)
-        )
-        if not is_held or not table.put(job_id, said, attempt):
+        if (
+            job is None
+            or job.state != lifecycle.RUNNING
+            or job.attempt != attempt
+            or command.worker_id not in (0, job.worker_id)
+        ):
+            refused.append(job_id)
+            continue
+        owner = prefix_owner(job.kind.spec.queue) if state.level >= ISOLATION else ""
+        if not table.put(state, Checkpoint(job_id, said, attempt, owner)):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED
 

@@ -17,9 +17,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.own_tasks import all_tasks, audited_name, own_task
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, full_text
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
     from cluster.machine.time.shift import Shift
 
-BREAKERS_MAX = 100_000
+BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
 PROBE_MS = 30_000  # where nobody said another pause
 PUT_OFF_MS = 1_000  # behind the next probe, so that it is another job's turn to try
 
@@ -84,16 +85,20 @@ class Breakers(Rows[Subject, Breaker]):
         super().__init__()
         self.open: dict[Subject, Breaker] = {}
         self.probes: dict[int, list[Subject]] = {}
+        self.usage = Usage()
+        self._of_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
 
-    def make_room(self) -> bool:
-        """Forget the closed breaker whose last failure is the oldest if one more would be too
-        many."""
-        if len(self._rows) < BREAKERS_MAX:
+    def make_room(self, state: State, subject: Subject) -> bool:
+        """Whether there is room for a new breaker. If the table is full, the owner's breaker whose
+        last failure is the oldest is forgotten, provided that it is closed."""
+        if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
             return True
-        oldest = next(iter(self._rows.values()))
-        if not oldest.opened_ms:
-            self.drop(oldest.subject)
-        return not oldest.opened_ms
+        own = self._of_owner.get(subject.owner, {})
+        oldest = next(iter(own if state.level >= ISOLATION else self._rows), None)
+        if oldest is None or oldest in self.open:
+            return False
+        self.drop(oldest)
+        return True
 
     def find(self, subject: Subject) -> Breaker | None:
         return self._rows.get(subject)
@@ -101,6 +106,8 @@ class Breakers(Rows[Subject, Breaker]):
     def put(self, row: Breaker) -> None:
         self.drop(row.subject)
         self._rows[row.subject] = row
+        self.usage.add(owner := row.subject.owner)
+        self._of_owner.setdefault(owner, {})[row.subject] = None
         if row.opened_ms:
             self.open[row.subject] = row
         if row.probe_id:
@@ -108,8 +115,14 @@ class Breakers(Rows[Subject, Breaker]):
 
     def drop(self, subject: Subject) -> None:
         row = self._rows.pop(subject, None)
+        if row is None:
+            return
         self.open.pop(subject, None)
-        if row is not None and row.probe_id:
+        self.usage.add(owner := subject.owner, -1)
+        del self._of_owner[owner][subject]
+        if not self._of_owner[owner]:
+            del self._of_owner[owner]
+        if row.probe_id:
             tries = self.probes[row.probe_id]
             tries.remove(subject)
             if not tries:
@@ -154,7 +167,7 @@ def fail_by_outage(state: State, job: Job) -> bool:
     for subject, rule in [*_watched(state.tables, job)]:
         row = table.find(subject)
         if row is None:
-            if not table.make_room():
+            if not table.make_room(state, subject):
                 continue
             row = Breaker(subject.name, subject.value)
         row = replace(row, in_a_row=row.in_a_row + 1)
@@ -223,7 +236,7 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
         if row.in_a_row or row.opened_ms:
             _close(state, row)
     elif not row.opened_ms:
-        if table.find(subject) is None and not table.make_room():
+        if table.find(subject) is None and not table.make_room(state, subject):
             return Rejected.FULL
         rule = limits.find(counted) if command.kind == "task" else limits.of_key(counted)
         pause_ms = (rule.probe_ms if rule is not None else 0) or PROBE_MS
@@ -262,4 +275,10 @@ NOUN = Noun(
     look=_look,
     of_tenants=("breaker of task", "breaker of key"),
     forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            full_text("circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."),
+        )
+    },
 )

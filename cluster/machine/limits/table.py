@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
-from cluster.machine.access.own_tasks import OF_TENANT, all_tasks, audited_name
-from cluster.machine.base.levels import BILLS, SHARING
+from cluster.machine.access.own_tasks import OF_TENANT, all_tasks, audited_name, task_owner
+from cluster.machine.base.levels import BILLS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import Rows, reduces
+from cluster.machine.base.shares import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import COUNT_MAX, Count, Ms
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.keys.table import Places
     from cluster.machine.state import State
 
-LIMITS_MAX = 100_000
+LIMITS_MAX, LIMITS_SHARE = 100_000, 1_000
 NAME_CHARACTERS_MAX = 200
 MS_NS = 1_000_000
 DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # so that no moment leaves the bounds of a snapshot
@@ -54,6 +55,14 @@ class Subject(NamedTuple):
     kind: Kind
     name: str
     value: str = ""
+
+    @property
+    def owner(self) -> str:
+        """The tenant in whose share a limit or a breaker of this subject counts."""
+        if self.kind == "tenant":
+            return self.name
+        is_task = self.kind == "task" or (self.kind == "breaker" and not self.value)
+        return task_owner(self.name) if is_task else prefix_owner(self.name)
 
     @property
     def is_awaited(self) -> bool:
@@ -222,6 +231,7 @@ class Limits(Rows[Subject, Limit]):
         self.most: dict[str, int] = {}
         self.breakers = 0  # how many limits hold jobs back while what they call is down
         self.odd_keys = 0  # how many limits of keys say more than how many jobs run
+        self.usage = Usage()
 
     def find(self, subject: Subject) -> Limit:
         return self._rows.get(subject) or Limit(*subject)
@@ -255,6 +265,7 @@ class Limits(Rows[Subject, Limit]):
         self.breakers += bool(row.breaker) - bool(old.breaker)
         self.odd_keys += row.is_odd_key - old.is_odd_key
         self._put(row)
+        self.usage.add(row.subject.owner, len(self._rows) - before)
         if row.is_own_task:
             self.own_tasks.pop(row.name, None)
             if not row.says_nothing:
@@ -313,7 +324,15 @@ class Limits(Rows[Subject, Limit]):
 def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     table = state.tables.limits
     old = table.find(Subject(command.kind, command.name, command.value))
-    if old.says_nothing and len(table) >= LIMITS_MAX:
+    # A tenant cannot keep an admin from setting its quotas by filling the table itself.
+    is_quota = command.kind == "tenant" and state.level >= ISOLATION
+    if (
+        old.says_nothing
+        and not is_quota
+        and not table.usage.has_room(
+            state, old.subject.owner, 1, limit=LIMITS_MAX, share=LIMITS_SHARE
+        )
+    ):
         return Rejected.FULL
     concurrency = old.concurrency if command.concurrency is None else command.concurrency
     rate = old.rate if command.rate is None else command.rate
@@ -375,4 +394,5 @@ NOUN = Noun(
     of_tenants=("limit of queue", "limit of task", "limit of key"),
     tenants=("limit of tenant",),
     forget=_forget,
+    refusals={Rejected.FULL: ("conflict", full_text("limits", LIMITS_MAX, LIMITS_SHARE))},
 )

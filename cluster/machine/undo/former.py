@@ -130,8 +130,7 @@ def former_of(state: State, letters: Sequence[DeadJob], waits: Sequence[Dependen
     for letter in letters if is_saved else ():
         job_id = letter.job.id
         if job_id in tables.checkpoints.states:
-            attempt = tables.checkpoints.attempt_of(job_id)
-            found.checkpoints.append(Checkpoint(job_id, tables.checkpoints.find(job_id), attempt))
+            found.checkpoints.append(tables.checkpoints.row_of(job_id))
         if (function := tables.functions.find(job_id)) is not None:
             found.functions.append(msgspec.structs.replace(function))
     if tables.watched or tables.dependents:

@@ -265,7 +265,7 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
     if (spent := former.spent.get(job_id)) is not None:
         tables.spending[job_id] = spent
     if (checkpoint := beside.checkpoints.get(job_id)) is not None:
-        tables.checkpoints.put(job_id, checkpoint.state, checkpoint.attempt)
+        tables.checkpoints.put(state, checkpoint)
     if (function := beside.functions.get(job_id)) is not None:
         function.waits = ()  # the next attempt opens them anew
         function.size = sum(record.size for record in function.records)

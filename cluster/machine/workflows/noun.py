@@ -7,14 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import CORRECTIONS, SHARING
 from cluster.machine.base.noun import Noun
+from cluster.machine.base.shares import full_text
 from cluster.machine.jobs import lifecycle
+from cluster.machine.results import Rejected
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     PauseWorkflow,
     RetryWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.table import WorkflowTable
+from cluster.machine.workflows.table import WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -48,4 +50,15 @@ NOUN = Noun(
     reducers=("workflows.requests", "workflows.pausing"),
     look=_look,
     forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            full_text(
+                "running workflows",
+                WORKFLOWS_MAX,
+                WORKFLOWS_SHARE,
+                "Try again when some have ended.",
+            ),
+        )
+    },
 )

@@ -21,7 +21,7 @@ from cluster.machine.workflows.graph import NOBODY
 from cluster.machine.workflows.handling import BAD, has_begun_without, unhandled
 from cluster.machine.workflows.keys import hold_key, holder
 from cluster.machine.workflows.running import advance, begin_anew, create_items, reopen, start_clock
-from cluster.machine.workflows.table import RUNNING, WORKFLOWS, WORKFLOWS_MAX, Step, Workflow
+from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 
 CANCELLED_AT_ONCE = 500
 
@@ -35,7 +35,7 @@ def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> 
         return answered
     if known := holder(state, command.key):
         return Submitted(known, 0)
-    if table.live >= WORKFLOWS_MAX:
+    if not table.has_room(state, command.steps):
         return Rejected.FULL
     workflow_id = state.next_job_id
     state.next_job_id += 1

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.watchers import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
@@ -14,10 +15,11 @@ from cluster.machine.workflows.graph import Graph, graph_of
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping import StoppingJobs
+    from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
 WORKFLOWS = "workflows"
-WORKFLOWS_MAX = 100_000  # that go on
+WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # that go on
 KEPT_MAX = 10_000  # that are over; the oldest are forgotten first
 KEPT_BYTES_MAX = 64 << 20
 
@@ -96,6 +98,10 @@ class Workflow(Struct, array_like=True, gc=False):
     unjudged: bool = False  # steps wait once more, and nobody has looked yet whether they may start
     key_ttl_ms: int = 0  # how long it keeps its key after its end
 
+    @property
+    def owner(self) -> str:
+        return _owner_of(self.plans)
+
     def is_late(self, now_ms: int) -> bool:
         return 0 < self.deadline_ms <= now_ms
 
@@ -119,6 +125,12 @@ class Workflow(Struct, array_like=True, gc=False):
         )
 
 
+def _owner_of(plans: Sequence[StepPlan]) -> str:
+    """The tenant in whose share a workflow counts. All steps of a tenant's workflow are in its
+    queues."""
+    return prefix_owner(plans[0].spec.queue) if plans else ""
+
+
 def await_key(workflow_id: int, place: int) -> str:
     return f"{workflow_id}/{place}"
 
@@ -134,7 +146,10 @@ class WorkflowTable:
         self.by_key: dict[str, int] = {}  # below level HOLDS; see the module `keys`
         self.graphs: dict[int, Graph] = {}  # by id; they follow from the plans
         self._over: dict[int, int] = {}  # id -> size
-        self._over_bytes = 0
+        self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
+        self._over_bytes = Usage()
+        self.usage = Usage()  # of workflows that go on
+        self.has_shares = False  # True from level ISOLATION on
         self.half_undone: dict[int, None] = {}  # those that ended with an undo that had failed
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
@@ -143,9 +158,10 @@ class WorkflowTable:
     def __len__(self) -> int:
         return len(self.by_id)
 
-    @property
-    def live(self) -> int:
-        return len(self.by_id) - len(self._over)
+    def has_room(self, state: State, plans: Sequence[StepPlan]) -> bool:
+        """Whether a new workflow with these steps may begin."""
+        limit, share = WORKFLOWS_MAX, WORKFLOWS_SHARE
+        return self.usage.has_room(state, _owner_of(plans), 1, limit=limit, share=share)
 
     def rows(self) -> Iterator[Workflow]:
         """All workflows, those that are over first, in the order in which they ended."""
@@ -175,30 +191,51 @@ class WorkflowTable:
 
     def add(self, row: Workflow) -> None:
         self.by_id[row.id] = row
+        self.usage.add(row.owner)
         self.graphs[row.id] = graph_of(row.plans)
         if row.key:
             self.by_key[row.key] = row.id
 
     def end(self, row: Workflow) -> None:
-        """It is over; the oldest that are make room."""
+        """The workflow is over. If too many are kept, older ones are forgotten."""
         size = self._over[row.id] = row.size()
-        self._over_bytes += size
+        self._over_of.setdefault(row.owner, {})[row.id] = None
+        self._over_bytes.add(row.owner, size)
+        self.usage.add(row.owner, -1)
         if any(step.undo == lifecycle.FAILED for step in row.steps):
             self.half_undone[row.id] = None
         while len(self._over) > KEPT_MAX or (
-            self._over_bytes > KEPT_BYTES_MAX and len(self._over) > 1
+            self._over_bytes.total > KEPT_BYTES_MAX and len(self._over) > 1
         ):
-            self.forget(self.by_id[next(iter(self._over))])
+            self.forget(self.by_id[self._first_to_forget(row)])
+
+    def _first_to_forget(self, ended: Workflow) -> int:
+        """The oldest finished workflow of the owner that keeps the most, so that a busy tenant
+        cannot push out the results of a quiet one. The workflow that has just ended stays."""
+        if self.has_shares:
+            if len(self._over) > KEPT_MAX:
+                _, owner = max(zip(map(len, self._over_of.values()), self._over_of, strict=True))
+            else:
+                sizes = self._over_bytes.by_owner
+                _, owner = max(zip(sizes.values(), sizes, strict=True))
+            if (oldest := next(iter(self._over_of[owner]))) != ended.id:
+                return oldest
+        return next(iter(self._over))
 
     def weigh(self, row: Workflow) -> None:
         """One that is over holds more than before, or less."""
         if row.id in self._over:
             size = row.size()
-            self._over_bytes += size - self._over[row.id]
+            self._over_bytes.add(row.owner, size - self._over[row.id])
             self._over[row.id] = size
 
     def reopen(self, row: Workflow) -> None:
-        self._over_bytes -= self._over.pop(row.id, 0)
+        if row.id in self._over:
+            self._over_bytes.add(row.owner, -self._over.pop(row.id))
+            del self._over_of[row.owner][row.id]
+            if not self._over_of[row.owner]:
+                del self._over_of[row.owner]
+            self.usage.add(row.owner)
         self.half_undone.pop(row.id, None)
 
     def ended_in(self, prefix: str) -> list[Workflow]:
@@ -210,6 +247,7 @@ class WorkflowTable:
         """Forget a workflow that is over."""
         self.reopen(row)
         del self.by_id[row.id], self.graphs[row.id]
+        self.usage.add(row.owner, -1)
         if self.by_key.get(row.key) == row.id:
             del self.by_key[row.key]
         for place in range(len(row.steps)):
@@ -288,4 +326,5 @@ class WorkflowTable:
                     is_awaited = bool(step.open or row.paused_ms or stops)
                     assert is_awaited, f"{name}: step {place} waits for nobody"
         assert awaited == self._awaited, "other events are waited for"
-        assert self._over_bytes == sum(self._over.values()), "kept workflows weigh something else"
+        assert self._over_bytes.total == sum(self._over.values()), "wrong size of kept workflows"
+        assert self.usage.total == len(self.by_id) - len(self._over), "wrong count of workflows"

@@ -12,7 +12,7 @@ from cluster.actors.maintenance.dead_letter_pruner import (
     QUEUES_FULL,
     SAY_SECONDS,
     DeadLetterPruner,
-    shares,
+    tenant_shares,
 )
 from cluster.actors.services import AttemptError
 from cluster.machine import snapshot
@@ -110,13 +110,20 @@ async def test_the_first_to_have_died_leaves_first_also_after_a_snapshot() -> No
 )
 def test_those_with_the_most_give(counts: tuple[int, ...], given: dict[str, int]) -> None:
     queues = {name: range(count) for name, count in zip("abc", counts, strict=True)}
-    assert shares(queues, 1_000, 1_000) == given
+    assert tenant_shares(queues, (), 1_000, 1_000) == given
 
 
 def test_ten_thousand_queues_stay_within_the_bound() -> None:
     queues = {str(n): range(n % 400) for n in range(10_000)}
-    given = shares(queues, 100, 1_000 * 100)
+    given = tenant_shares(queues, (), 100, 1_000 * 100)
     kept = [len(letters) - given.get(name, 0) for name, letters in queues.items()]
     assert 95_000 < sum(kept) <= 100_000
     assert max(kept) < 20
     assert all(left >= min(len(queues[name]), 10) for name, left in zip(queues, kept, strict=True))
+
+
+def test_a_tenant_with_many_queues_takes_no_dead_letters_from_another() -> None:
+    queues = {f"red.q{number}": range(100) for number in range(500)} | {"blue.q": range(100)}
+    given = tenant_shares(queues, {"red", "blue"}, 100, 1_000)
+    assert "blue.q" not in given
+    assert sum(given.values()) == 50_100 - 990
