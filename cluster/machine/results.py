@@ -44,6 +44,7 @@ class Rejected(IntEnum):
     AFTER_REFUSED = 73  # what was said before it was refused: say it again
     JOB_OVER = 75  # only the history knows how it ended
     CALLED = 76  # a function that waited for this job does so no more
+    TENANT_DELETED = 90  # an undo cannot bring back the jobs of a deleted tenant
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):

@@ -387,4 +387,5 @@ def test_refusals_keep_their_numbers() -> None:
         (65, "UNKNOWN_KEY"), (66, "LAST_ADMIN"), (67, "UNDONE"),
         (68, "UNKNOWN_SECRET"), (69, "UNKNOWN_SIGN_ON"), (70, "UNKNOWN"), (71, "TOO_MANY"),
         (72, "TOO_LARGE"), (73, "AFTER_REFUSED"), (75, "JOB_OVER"), (76, "CALLED"),
+        (90, "TENANT_DELETED"),
     ]  # fmt: skip

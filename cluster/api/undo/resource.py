@@ -54,6 +54,7 @@ LEFT: dict[int, tuple[str, str]] = {
         "gone_on",
         "what it belongs to has gone on without it: retry its workflow, or clone it",
     ),
+    Rejected.TENANT_DELETED: ("tenant_deleted", "its tenant has been deleted since"),
     Rejected.CALLED: (
         "gone_on",
         "a function had called it: that calls anew if it has come back, else it went on without",

@@ -27,6 +27,7 @@ from cluster.machine.jobs.dead_letters.table import (
 from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
 from cluster.machine.jobs.spending import SpentByJob
+from cluster.machine.model import JobSpec
 from cluster.machine.workflows.table import WORKFLOWS
 
 if TYPE_CHECKING:
@@ -77,6 +78,28 @@ class Former(Struct, array_like=True, gc=False):
         letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
         return msgspec.structs.replace(self, letters=columns_of(letters))
 
+    def without_queues(self, prefix: str) -> Former:
+        """A copy that holds nothing of the jobs in queues with this prefix."""
+        letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
+        kept = {letter.job.id for letter in letters}
+
+        def covers_any(row: Dependents | Callbacks) -> bool:
+            return not kept.isdisjoint(range(row.first, row.first + row.count))
+
+        return Former(
+            columns_of(letters),
+            needs={i: each for i, each in self.needs.items() if i in kept},
+            waits=[row for row in self.waits if covers_any(row)],
+            callbacks=[row for row in self.callbacks if covers_any(row)],
+            steps={i: each for i, each in self.steps.items() if i in kept},
+            checkpoints=[each for each in self.checkpoints if each.job_id in kept],
+            functions=[each for each in self.functions if each.job_id in kept],
+            callers=[each for each in self.callers if each.job_id in kept],
+            marks={i: each for i, each in self.marks.items() if i in kept},
+            spent={i: each for i, each in self.spent.items() if i in kept},
+            called=[i for i in self.called if i in kept],
+        )
+
 
 decode_former = msgspec.msgpack.Decoder(Former).decode
 
@@ -97,11 +120,17 @@ class _Begin(Struct, array_like=True, gc=False):
 
 
 _decode_begin = msgspec.msgpack.Decoder(_Begin).decode
+_decode_specs = msgspec.msgpack.Decoder(list[JobSpec]).decode
 
 
 def ids_in(data: bytes) -> list[int]:
     """The jobs of an encoded `Former`, without what they are."""
     return _decode_begin(data).letters.jobs.ids
+
+
+def queues_in(data: bytes) -> set[str]:
+    """The queues of the jobs in an encoded `Former`. This is much cheaper than decoding it."""
+    return {spec.queue for spec in _decode_specs(_decode_begin(data).letters.specs)}
 
 
 def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:

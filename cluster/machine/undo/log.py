@@ -331,6 +331,28 @@ class UndoLog:
         data, tried = former.only(left).encoded(), self.entries[page.undo_id].undone
         self._put(replace(page, jobs=len(left), data=data, ran=ran, first=min(left), tried=tried))
 
+    def remove_queues(self, page: UndoPage, prefix: str, code: int) -> None:
+        """Remove the jobs in queues with this prefix from a page. An undo names them with this
+        code."""
+        former = page.former()
+        ids = former.letters.jobs.ids
+        kept = {e.job.id for e in former.jobs() if not e.job.kind.spec.queue.startswith(prefix)}
+        self.take(page.undo_id, page.number)
+        if kept:
+            data = former.without_queues(prefix).encoded()
+            ran = tuple(job_id for job_id in page.ran if job_id in kept)
+            self._put(replace(page, jobs=len(kept), data=data, ran=ran, first=min(kept)))
+        self.count_undone(page.undo_id, 0, len(ids) - len(kept))
+        self.name_left(page.undo_id, {job_id: code for job_id in ids if job_id not in kept})
+
+    def remove_schedule(self, page: UndoPage) -> None:
+        """Remove a deleted schedule for good, and its entry if that holds nothing else."""
+        self.take(page.undo_id, page.number)
+        entry = self.entries[page.undo_id]
+        self.entries[entry.id] = replace(entry, jobs=entry.jobs - 1)
+        if entry.jobs == 1:
+            self.drop(entry.id)
+
     def name_left(self, undo_id: int, codes: dict[int, int]) -> None:
         """These jobs will not come back. Whoever asks again is told again."""
         if codes:

@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING, Any
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.results import Rejected
+from cluster.machine.undo.deleted_tenants import forget_tenant
 from cluster.machine.undo.log import BeginUndo, Undo, UndoLog
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
 
@@ -25,13 +23,6 @@ def _look(state: State, command: Undo) -> tuple[str, Any]:
     }  # fmt: skip
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    log = state.tables[UndoLog]
-    for entry in [entry for entry in log.entries.values() if entry.tenant == tenant]:
-        log.drop(entry.id)
-        yield
-
-
 NOUN = Noun(
     name="undo",
     level=RELAYS,
@@ -40,7 +31,7 @@ NOUN = Noun(
     audited={Undo: "undo"},
     reducers=("undo.returning",),
     look=_look,
-    forget=_forget,
+    forget=forget_tenant,
     refusals={
         Rejected.UNKNOWN: (
             "unknown_undo",
