@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -22,6 +22,7 @@ _REFERRED = re.compile(r'(?<="\$ref":"#/components/schemas/)[^"]+')
 # What the choices and the component of a field say already.
 _TYPED = re.compile(r'("enum":\[[^\]]*\]|"\$ref":"[^"]*"),"type":"\w+"')
 _GENERIC = re.compile(r"(\w+)\[(\w+)\]")
+_NOT_IN_KEY = re.compile(r"[^a-zA-Z0-9._-]")
 _SHOWN = re.compile("(Answer|Summary)$")
 _LISTS = {Page.__name__: "sPage", Items.__name__: "sAnswer"}
 
@@ -30,12 +31,14 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Of each type, and the components that they refer to."""
     asked = [*types, *_below(ReadAsDict)]
     schemas, components = msgspec.json.schema_components(asked, ref_template=REF)
-    for kind in _structs(types):
+    structs = _structs(asked)
+    classes = {key: _class_of(key, schema["title"], structs) for key, schema in components.items()}
+    for key, kind in classes.items():
         rules: Rules | None = getattr(kind, "RULES", None)
-        if rules and (found := rules.schemas(kind)):
-            components[kind.__name__]["allOf"] = found
-    classes = {kind.__name__: kind for kind in _below(Answer)}
-    names = {key: _complete(schema, classes) for key, schema in components.items()}
+        if kind is not None and rules and (found := rules.schemas(kind)):
+            components[key]["allOf"] = found
+    names = {key: _complete(schema, classes[key]) for key, schema in components.items()}
+    _require_distinct(names)
     text = msgspec.json.encode(
         (schemas[: len(types)], {names[key]: components[key] for key in components})
     )
@@ -68,19 +71,48 @@ def _below(kind: type[Answer]) -> Iterator[type[Answer]]:
         yield from _below(each)
 
 
-def _complete(schema: dict[str, Any], classes: dict[str, type[Answer]]) -> str:
-    """Says what is true of an answer. Returns the component's name."""
-    title: str = schema["title"]
+def _class_of(key: str, title: str, structs: set[Any]) -> Any:
+    """The struct behind a component; None for an enum. msgspec uses the name of a class as its key,
+    or its whole import path if several classes have that name."""
     if found := _GENERIC.fullmatch(title):
-        kind, of = found.groups()
-        schema["title"] = _SHOWN.sub("", _name(classes[of])) + _LISTS[kind]
-        del schema["description"]  # of lists in general
-    elif title in classes:
-        kind = title
-        schema["title"] = _name(classes[title])
+        return next(
+            kind
+            for kind in structs
+            if get_args(kind) and (kind.__name__, get_args(kind)[0].__name__) == found.groups()
+        )
+    named = [kind for kind in structs if kind.__name__ == title]
+    if len(named) > 1:
+        named = [kind for kind in named if key == _NOT_IN_KEY.sub("_", _path(kind))]
+    return named[0] if named else None
+
+
+def _path(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _require_distinct(names: dict[str, str]) -> None:
+    """Raises ValueError if two classes would be the same component, where one would replace the
+    other."""
+    first: dict[str, str] = {}
+    for key, name in names.items():
+        if first.setdefault(name, key) != key:
+            raise ValueError(
+                f"the classes {first[name]} and {key} are both called {name} in the OpenAPI "
+                "document: rename one, or give an answer another name with COMPONENT"
+            )
+
+
+def _complete(schema: dict[str, Any], struct: Any) -> str:
+    """Says what is true of an answer. Returns the component's name."""
+    kind = get_origin(struct) or struct
+    if kind is None or not issubclass(kind, Answer):
+        return str(schema["title"])
+    if kind is struct:
+        schema["title"] = _name(kind)
     else:
-        return title
-    if not classes[kind].__struct_config__.omit_defaults:
+        schema["title"] = _SHOWN.sub("", _name(get_args(struct)[0])) + _LISTS[kind.__name__]
+        del schema["description"]  # of lists in general
+    if not kind.__struct_config__.omit_defaults:
         _require_all(schema)
     elif always := [name for name, each in schema["properties"].items() if "default" not in each]:
         schema["required"] = always

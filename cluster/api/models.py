@@ -9,7 +9,12 @@ from msgspec import Meta
 from cluster.api.routing import ReadQuery
 from quorate.wire.base import WAIT_SECONDS_MAX, Cursor
 from quorate.wire.jobs import Status
-from quorate.wire.parsing.job_fields import METADATA_MAX, NOTE_CHARACTERS_MAX, MetadataText
+from quorate.wire.parsing.job_fields import (
+    METADATA_MAX,
+    NOTE_CHARACTERS_MAX,
+    WORD_CHARACTER,
+    MetadataText,
+)
 
 
 class WaitQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
@@ -59,6 +64,7 @@ Words = Annotated[
     Meta(
         max_length=NOTE_CHARACTERS_MAX,
         description="Whole words of the description, in any case and order.",
+        extra_json_schema={"pattern": f"^$|{WORD_CHARACTER}"},
     ),
 ]
 

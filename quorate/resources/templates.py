@@ -119,12 +119,17 @@ class Templates(Named[TemplateView]):
         replay_failed: bool = False,
     ) -> ActivatedTemplate:
         """`activate`, without a version of the one that was used before: called twice, it goes back
-        by two. Conflict if there is none."""
+        by two. Conflict if there is none. It restores parameters and options, never the code of a
+        task."""
         if version is None:
             history = await self.history(name)
             version = version_before(history)
             if not version:
-                raise Conflict(f"no other version of template {name} was used before")
+                raise Conflict(
+                    f"no other version of template {name} was used before. A version holds "
+                    "parameters and options, never code: to undo a change to the task's code, "
+                    "deploy the earlier release of its workers"
+                )
             if_version = if_version or history.activations[0].version
         elif if_version is None:  # else a repeated request would take back what others do meanwhile
             if_version = (await self.get(name)).active_version or None

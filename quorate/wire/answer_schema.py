@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from itertools import islice
 from operator import ge, gt, le, lt
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -18,6 +19,9 @@ import msgspec
 Schema = Mapping[str, Any]
 
 STEPS_MAX = 10_000  # places times parts of the schema
+# Other work is counted in items of lists and objects, and in stretches of text.
+WORK_MAX = 200_000
+CHARACTERS_PER_ITEM = 128
 DEPTH_MAX = 60
 SHOWN_CHARACTERS = 60
 CHOICES_SHOWN = 12
@@ -72,7 +76,7 @@ def unknown_part(schema: Any) -> str:
         if not isinstance(part, dict) or seen > STEPS_MAX:
             return "parts that are no schema"
         for name, said in part.items():
-            if name == "format" and said not in FORMATS:
+            if name == "format" and not (isinstance(said, str) and said in FORMATS):
                 return f"format {said!s:.60}"
             if name == "$ref" and _resolved(schema, said) is None:
                 return f"$ref {said!s:.60}"
@@ -104,6 +108,8 @@ def _is_of_its_kind(name: str, said: Any) -> bool:
     if name == "type":
         names = said if isinstance(said, list) else [said]
         return all(isinstance(each, str) and each in TYPES for each in names)
+    if name == "required":
+        return isinstance(said, list) and all(isinstance(each, str) for each in said)
     return name not in KINDS or isinstance(said, KINDS[name])
 
 
@@ -112,7 +118,9 @@ def _resolved(root: Schema, reference: Any) -> Schema | None:
     if reference == "#":
         return root
     beginning, _, name = str(reference).rpartition("/")
-    found = root.get("$defs", {}).get(name.replace("~1", "/").replace("~0", "~"))
+    if not isinstance(definitions := root.get("$defs"), dict):
+        return None
+    found = definitions.get(name.replace("~1", "/").replace("~0", "~"))
     return found if beginning == "#/$defs" and isinstance(found, dict) else None
 
 
@@ -139,6 +147,41 @@ class _Look:
     def __init__(self, root: Schema) -> None:
         self.root = root
         self.steps = 0
+        self._work = 0
+        # Both are keyed by `id`: schema and answer outlive the check, and so do their parts.
+        self._choices: dict[int, tuple[set[tuple[type, Any]], list[Any]]] = {}
+        self._shown: dict[int, str] = {}
+
+    def charge(self, *things: Any) -> None:
+        """Counts the work of going through these lists, objects or texts once."""
+        for each in things:
+            if isinstance(each, str):
+                self._work += len(each) // CHARACTERS_PER_ITEM
+            elif isinstance(each, list | dict):
+                self._work += len(each)
+        if self._work > WORK_MAX:
+            raise _TooLong
+
+    def is_among(self, value: Any, choices: list[Any]) -> bool:
+        """Plain choices are looked up in a set, so a long list costs nothing for each value."""
+        if id(choices) not in self._choices:
+            self._choices[id(choices)] = (
+                {(type(each), each) for each in choices if not isinstance(each, list | dict)},
+                [each for each in choices if isinstance(each, list | dict)],
+            )
+        plain, compound = self._choices[id(choices)]
+        if not isinstance(value, list | dict):
+            return (type(value), value) in plain
+        self.charge(compound)
+        return value in compound
+
+    def shown(self, value: Any) -> str:
+        """The beginning of a value as JSON, which is encoded once however often it is refused."""
+        if id(value) not in self._shown:
+            text = msgspec.json.encode(value).decode()
+            is_long = len(text) > SHOWN_CHARACTERS
+            self._shown[id(value)] = f"{text[:SHOWN_CHARACTERS]}..." if is_long else text
+        return self._shown[id(value)]
 
     def at(self, schema: Any, value: Any, place: str, depth: int) -> Misfits:
         self.steps += 1
@@ -148,25 +191,26 @@ class _Look:
             if not schema:
                 yield Misfit(place, "nothing may stand here")
             return
+        self.charge(place, schema)
         here = _Here(value, place, depth + 1, schema)
         for name, said in schema.items():
             if (check := CHECKS.get(name)) is not None:
                 yield from check(self, said, here)
 
 
-def _wanted(here: _Here, called: str) -> Misfit:
-    given = msgspec.json.encode(here.value).decode()
-    if len(given) > SHOWN_CHARACTERS:
-        given = f"{given[:SHOWN_CHARACTERS]}..."
-    return Misfit(here.place, f"{TAKES}{called}, not {given}")
+def _wanted(look: _Look, here: _Here, called: str) -> Misfit:
+    look.charge(called)
+    return Misfit(here.place, f"{TAKES}{called}, not {look.shown(here.value)}")
 
 
 def _reference(look: _Look, said: Any, here: _Here) -> Misfits:
+    look.charge(said)
     yield from look.at(_resolved(look.root, said), here.value, here.place, here.depth)
 
 
 def _type(look: _Look, said: Any, here: _Here) -> Misfits:
     names = said if isinstance(said, list) else [said]
+    look.charge(names)
     for name in names:
         is_bool = isinstance(here.value, bool)  # which is an integer to Python
         if isinstance(here.value, TYPES[name][0]) and is_bool == (name == "boolean"):
@@ -174,27 +218,29 @@ def _type(look: _Look, said: Any, here: _Here) -> Misfits:
     called = " or ".join(TYPES[name][1] for name in names)
     if "object" in names and (fields := here.schema.get("required")):
         called += f" with {', '.join(map(str, fields[:CHOICES_SHOWN]))}"
-    yield _wanted(here, called)
+    yield _wanted(look, here, called)
 
 
 def _format(look: _Look, said: Any, here: _Here) -> Misfits:
     kind, called = FORMATS[said]
     if isinstance(here.value, str):
+        look.charge(here.value)
         try:
             msgspec.convert(here.value, kind)
         except msgspec.ValidationError:
-            yield _wanted(here, called)
+            yield _wanted(look, here, called)
 
 
 def _enum(look: _Look, said: Any, here: _Here) -> Misfits:
-    if not any(type(each) is type(here.value) and each == here.value for each in said):
+    if not look.is_among(here.value, said):
         choices = ", ".join(msgspec.json.encode(each).decode() for each in said[:CHOICES_SHOWN])
         more = ", ..." if len(said) > CHOICES_SHOWN else ""
-        yield _wanted(here, f"one of {choices}{more}" if len(said) > 1 else choices)
+        yield _wanted(look, here, f"one of {choices}{more}" if len(said) > 1 else choices)
 
 
 def _constant(look: _Look, said: Any, here: _Here) -> Misfits:
-    return _enum(look, [said], here)
+    if type(said) is not type(here.value) or said != here.value:
+        yield _wanted(look, here, msgspec.json.encode(said).decode())
 
 
 def _any(look: _Look, said: Any, here: _Here) -> Misfits:
@@ -210,7 +256,7 @@ def _any(look: _Look, said: Any, here: _Here) -> Misfits:
         yield inside
         return
     texts = (each.text.removeprefix(TAKES).partition(", not ")[0] for each in found)
-    yield _wanted(here, " or ".join(dict.fromkeys(texts)))
+    yield _wanted(look, here, " or ".join(dict.fromkeys(texts)))
 
 
 def _all(look: _Look, said: Any, here: _Here) -> Misfits:
@@ -219,12 +265,15 @@ def _all(look: _Look, said: Any, here: _Here) -> Misfits:
 
 
 def _required(look: _Look, said: Any, here: _Here) -> Misfits:
+    look.charge(said)
     for name in said if isinstance(here.value, dict) else ():
-        if name not in here.value:
+        # Earlier releases stored questions that require something other than names.
+        if not isinstance(name, str) or name not in here.value:
             yield Misfit(here.below(name), "this is missing")
 
 
 def _properties(look: _Look, said: Any, here: _Here) -> Misfits:
+    look.charge(said)
     for name, part in said.items() if isinstance(here.value, dict) else ():
         if name in here.value:
             yield from look.at(part, here.value[name], here.below(name), here.depth)
@@ -232,11 +281,13 @@ def _properties(look: _Look, said: Any, here: _Here) -> Misfits:
 
 def _others(look: _Look, said: Any, here: _Here) -> Misfits:
     known = here.schema.get("properties", {})
+    look.charge(known)
     for name, value in here.value.items() if isinstance(here.value, dict) else ():
         if name in known:
             continue
         if said is False:
             told = f"there is no such field, but {', '.join(known) or 'none at all'}"
+            look.charge(name, told)
             yield Misfit(here.below(name), told)
         else:
             yield from look.at(said, value, here.below(name), here.depth)
@@ -251,7 +302,7 @@ def _first_items(look: _Look, said: Any, here: _Here) -> Misfits:
 def _items(look: _Look, said: Any, here: _Here) -> Misfits:
     first = len(here.schema.get("prefixItems", ()))
     values = here.value if isinstance(here.value, list) else []
-    for at, value in enumerate(values[first:], first):
+    for at, value in enumerate(islice(values, first, None), first):
         yield from look.at(said, value, here.below(at), here.depth)
 
 
@@ -262,7 +313,7 @@ def _bound(kinds: tuple[type, ...], is_kept: Callable[[Any, Any], bool], called:
     def check(look: _Look, said: Any, here: _Here) -> Misfits:
         is_meant = isinstance(here.value, kinds) and not isinstance(here.value, bool)
         if is_meant and not is_kept(here.value, said):
-            yield _wanted(here, called.format(said))
+            yield _wanted(look, here, called.format(said))
 
     return check
 

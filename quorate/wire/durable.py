@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
@@ -112,6 +112,8 @@ class StepView(Answer):
     """`number` counts the ends of a job from 1 on, `began` how many there were when it began; what
     is still `waiting` has the number that its worker gave it. `cancelled`: a sleep that lasted
     longer than its job."""
+
+    COMPONENT: ClassVar[str] = "FunctionStepAnswer"
 
     name: JsonValue
     kind: Annotated[str, choice("step", "sleep", "event", "job", "question")] = "step"

@@ -7,7 +7,7 @@ become a command, a path or a second field. `{"$value": X}` stands for X, whatev
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import date, datetime
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -18,8 +18,11 @@ from .rules import Broken
 
 PARAM, VALUE = "$param", "$value"
 _IN_TEXT = re.compile(r"""\{\s*["']?\$param["']?\s*:""")
+NO_CHOICE = "this must be one of"
 PARAMETERS_MAX = 100
 CHOICES_MAX = 1_000
+TEMPLATE_NESTED_MAX = 300  # The functions that walk a template are recursive.
+CONTENT_BYTES_MAX = 256 << 10
 
 ParameterName = Annotated[
     str,
@@ -82,7 +85,7 @@ class Parameter(Request):
         if self.type in ("date", "time") and not _is_moment(str(value), self.type):
             return f"this must be {_called(self.type)}"
         if self.choices is not None and value not in self.choices:
-            return f"this must be one of {', '.join(map(_short, self.choices[:20]))}"
+            return f"{NO_CHOICE} {', '.join(map(_short, self.choices[:20]))}"
         if isinstance(value, int | float) and not isinstance(value, bool):
             return _bounds(value, self.minimum, self.maximum, "this must be {}")
         if isinstance(value, str | list):
@@ -160,30 +163,56 @@ class Place(NamedTuple):
     path: tuple[str | int, ...]
 
 
-def places(tree: Any, path: tuple[str | int, ...] = ()) -> Iterator[Place]:
+def places(tree: Any) -> list[Place]:
     """All placeholders in a tree."""
+    found: list[Place] = []
+    _collect(tree, [], found)
+    return found
+
+
+def _collect(tree: Any, path: list[str | int], found: list[Place]) -> None:
+    if isinstance(tree, dict) and len(tree) == 1 and PARAM in tree:
+        found.append(Place(tree[PARAM], tuple(path)))
+        return
+    for step, inner in _children(tree):
+        if isinstance(inner, dict | list):
+            path.append(step)
+            _collect(inner, path, found)
+            path.pop()
+
+
+def _children(tree: Any) -> Iterable[tuple[str | int, Any]]:
+    """The items of a list or object with their positions or names. A literal has none."""
     if isinstance(tree, list):
-        for position, inner in enumerate(tree):
-            yield from places(inner, (*path, position))
-    elif isinstance(tree, dict):
-        if len(tree) == 1 and PARAM in tree:
-            yield Place(tree[PARAM], path)
-        elif not (len(tree) == 1 and VALUE in tree):
-            for name, inner in tree.items():
-                yield from places(inner, (*path, name))
+        return enumerate(tree)
+    if isinstance(tree, dict) and not (len(tree) == 1 and VALUE in tree):
+        return tree.items()
+    return ()
 
 
-def in_text(tree: Any, path: tuple[str | int, ...] = ()) -> tuple[str | int, ...] | None:
+def in_text(tree: Any) -> tuple[str | int, ...] | None:
     """Where somebody has written a placeholder inside of a text, which nothing would fill in."""
     if isinstance(tree, str):
-        return path if _IN_TEXT.search(tree) else None
-    inner: Iterable[tuple[str | int, Any]] = ()
-    if isinstance(tree, list):
-        inner = enumerate(tree)
-    elif isinstance(tree, dict) and not (len(tree) == 1 and VALUE in tree):
-        inner = tree.items()
-    found = (in_text(value, (*path, step)) for step, value in inner)
-    return next((each for each in found if each is not None), None)
+        return () if _IN_TEXT.search(tree) else None
+    for step, inner in _children(tree):
+        if (below := in_text(inner)) is not None:
+            return (step, *below)
+    return None
+
+
+def is_deeper(tree: Any, most: int) -> bool:
+    """Whether lists and objects are nested more than `most` levels deep. It does not recurse."""
+    level = [tree]
+    for _ in range(most):
+        level = [
+            inner
+            for each in level
+            if isinstance(each, dict | list)
+            for inner in (each.values() if isinstance(each, dict) else each)
+        ]
+        if not level:
+            return False
+    return any(isinstance(each, dict | list) for each in level)
 
 
 def filled(tree: Any, values: Mapping[str, Any]) -> Any:

@@ -63,4 +63,6 @@ class ReleasedView(Answer):
 
 
 class ReleasedAnswer(Answer):
+    COMPONENT: ClassVar[str] = "ReleasedWorkersAnswer"
+
     items: list[ReleasedView] = []

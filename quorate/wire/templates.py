@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Annotated, Any, ClassVar
 
-from msgspec import Meta
+from msgspec import Meta, json
 from msgspec.structs import replace
 
 from .base import Answer, JsonValue, Request, Time, choice
 from .jobs import Delay
-from .parsing.job_fields import KEY_CHARACTERS_MAX, Instant, PrintableLabel
+from .parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE, Instant, Label, PrintableLabel
+from .parsing.labels import is_label
+from .parsing.limits import COUNT_MAX
 from .placeholders import (
+    CONTENT_BYTES_MAX,
     PARAMETERS_MAX,
+    TEMPLATE_NESTED_MAX,
     Parameter,
     ParameterName,
     in_text,
+    is_deeper,
     places,
 )
 from .rules import Broken, Rule, Rules, exactly_one, not_both, silent
@@ -34,18 +40,46 @@ COMPARED_MAX = 10_000
 DECLARED = "declared-in:"  # begins the tag of what an application brings
 Digest = Annotated[str, Meta(max_length=64)]
 Reason = Annotated[str, Meta(max_length=1_000, description="Why, for its history.")]
-Version = Annotated[int, Meta(ge=1, le=2**31)] | PrintableLabel
+VersionTag = Annotated[
+    Label,
+    Meta(
+        description="A name for a version. It cannot be a number, which would mean that version.",
+        extra_json_schema={"pattern": f"^(?![0-9]+$){PRINTABLE.removeprefix('^')}"},
+    ),
+]
+Version = Annotated[int, Meta(ge=1, le=COUNT_MAX)] | PrintableLabel
 IfVersion = Annotated[
-    Annotated[int, Meta(ge=1, le=2**31)] | None,
+    Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None,
     Meta(description="Only if this version is the active one."),
 ]
 
 
+def tag_fault(tag: str) -> str:
+    """Why a text cannot be the tag of a version; empty if it can."""
+    if tag.isascii() and tag.isdecimal():
+        return "a tag cannot be a number, because a number means that version: choose a name"
+    return "" if is_label(tag) else "write printable characters without blanks at the ends"
+
+
+def is_far_too_large(request: Any) -> bool:
+    """Whether a template is refused for its size without being inspected. The margin allows for
+    fields with default values, which are not stored."""
+    definition = getattr(request, kind_of(request))
+    return len(json.encode((request.parameters, definition))) > 4 * CONTENT_BYTES_MAX
+
+
 def _is_sound(request: Any) -> Broken | None:
+    if is_far_too_large(request):
+        return None  # The node refuses it with 413.
+    kind = kind_of(request)
+    values = [(each.default, each.example, each.choices) for each in request.parameters.values()]
+    for at, tree in ((kind, getattr(request, kind)), ("parameters", [*chain(*values)])):
+        if is_deeper(tree, TEMPLATE_NESTED_MAX):
+            told = f"a template may be nested {TEMPLATE_NESTED_MAX} levels deep"
+            return f"/{at}", f"{told}: pass deeper data as the value of a parameter"
     for name, parameter in request.parameters.items():
         if (broken := parameter.broken()) is not None:
             return f"/parameters/{name}{broken[0]}", broken[1]
-    kind = kind_of(request)
     for name, path in places(getattr(request, kind)):
         if not isinstance(name, str) or name not in request.parameters:
             at = "".join(f"/{step}" for step in (kind, *path))
@@ -64,6 +98,7 @@ class TemplateContent(Request):
     """What a version is. Exactly one of `job`, `schedule` and `workflow`."""
 
     RULES: ClassVar[Rules] = Rules(exactly_one(*KINDS), Rule(_is_sound, silent))
+    HAS_SLOW_RULES: ClassVar[bool] = True  # They visit every value of the definition.
 
     description: Annotated[str, Meta(max_length=2_000)] = ""
     parameters: Annotated[dict[ParameterName, Parameter], Meta(max_length=PARAMETERS_MAX)] = {}
@@ -80,7 +115,7 @@ class TemplateRequest(TemplateContent):
     reason: Reason = ""
     draft: bool = False
     if_version: IfVersion = None
-    source: PrintableLabel | None = None
+    source: VersionTag | None = None
 
 
 class CompareRequest(Request):

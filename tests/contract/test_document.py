@@ -43,6 +43,7 @@ BEYOND_TEXTS = (
     *("printable characters", "nested too", "this is no JWT"),
     *("the address says", "the job has no such key", "steps only"),
     *("has to look like smtp://", "read a secret as base64", "belongs to a task"),
+    "there is no word in this",
 )
 TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}
 REFUSED = ["400", "403", "404", "405", "409", "412", "413", "415", "422"]

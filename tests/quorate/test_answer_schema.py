@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import sys
 from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal
@@ -96,3 +97,48 @@ def test_what_would_take_for_ever_is_given_up() -> None:
     for endless in ({"$ref": "#"}, {"anyOf": [{"$ref": "#"}, {"$ref": "#"}]}):
         assert unknown_part(endless) == ""
         assert "nested too deeply" in str(misfit(endless, 1))
+
+
+MANY = list(range(5_000))
+
+
+@pytest.mark.parametrize(
+    ("part", "item"),
+    [
+        ({"enum": MANY}, 4_999),
+        ({"enum": [[n] for n in MANY]}, [4_999]),
+        ({"required": ["a"] * 5_000}, {"a": 1}),
+        ({"properties": dict.fromkeys(map(str, MANY), True)}, {}),
+        ({"type": ["null"] * 4_000 + ["integer"]}, 1),
+    ],
+    ids=["choices", "lists as choices", "required", "properties", "types"],
+)
+def test_a_long_schema_and_a_long_answer_do_not_multiply(part: Any, item: Any) -> None:
+    schema, lines = {"type": "array", "items": part}, 0
+
+    def count(frame: Any, event: str, argument: Any) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    assert misfit(schema, [item]) is None
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        found = misfit(schema, [item] * 50_000)
+    finally:
+        sys.settrace(before)
+    assert found is not None
+    assert "too long" in found.text
+    assert lines < 1_000_000
+
+
+@pytest.mark.parametrize(
+    "schema", [{"required": [[]]}, {"format": []}, {"$ref": "#/$defs/a", "$defs": []}]
+)
+def test_parts_of_the_wrong_shape_are_refused(schema: Any) -> None:
+    assert unknown_part(schema)
+
+
+def test_an_answer_to_a_stored_schema_of_the_wrong_shape_is_refused() -> None:
+    assert misfit({"required": [[]]}, {}) is not None

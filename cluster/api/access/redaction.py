@@ -12,7 +12,12 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from cluster.api.access.principals import WHO
+from quorate.wire.placeholders import VALUE
+
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
+# Fields of a definition that become payloads: a command line, and the items of a workflow step.
+GIVEN_FIELDS = frozenset(("command", "each"))
 HIDDEN_HEADER = {"X-Quorate-Payloads": "hidden"}
 AT_ONCE_BYTES = 64 << 10  # larger answers are read in a thread
 
@@ -40,13 +45,40 @@ def _hide(body: bytes) -> bytes:
 
 
 def hidden(value: Any) -> Any:
-    """A value of JSON with null in place of all that jobs were given and returned."""
-    if isinstance(value, dict):
-        if value.get("field") in HIDDEN_FIELDS:  # what a change made of it
-            return {"field": value["field"], "before": None, "after": None}
-        return {
-            name: None if name in HIDDEN_FIELDS else hidden(inner) for name, inner in value.items()
-        }
+    """A value of JSON with null in place of all that jobs were given and returned.
+
+    It uses loops, because a comprehension would take a second stack frame for each level."""
     if isinstance(value, list):
-        return [hidden(inner) for inner in value]
-    return value
+        items = []
+        for inner in value:
+            items.append(hidden(inner))
+        return items
+    if not isinstance(value, dict):
+        return value
+    if isinstance(field := value.get("field"), str) and field in HIDDEN_FIELDS:
+        return {"field": field, "before": None, "after": None}  # what a change made of it
+    fields = {}
+    for name, inner in value.items():
+        is_hidden = name in HIDDEN_FIELDS or (name in GIVEN_FIELDS and _is_given(name, inner))
+        fields[name] = None if is_hidden else hidden(inner)
+    return fields
+
+
+def _is_given(name: str, value: Any) -> bool:
+    """Whether a field holds a command line or items. These names also occur with other meanings:
+    `command` is the name of a task in counts, and `each` may be the id of a step."""
+    if isinstance(value, dict):
+        return VALUE in value
+    return isinstance(value, list) or (name == "command" and isinstance(value, str))
+
+
+def sees_choices() -> bool:
+    """A key that may submit a template has to know the choices of its parameters."""
+    who = WHO.get()
+    return who.sees_payloads or "submit" in who.rights
+
+
+def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
+    """The parameter of a template with null in place of the values that it suggests."""
+    names = ("default", "example") if sees_choices() else ("default", "example", "choices")
+    return {name: None if name in names else value for name, value in parameter.items()}

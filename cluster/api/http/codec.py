@@ -222,6 +222,7 @@ class BodyDecoder(Generic[T]):
         self._decode = msgspec.json.Decoder(kind).decode
         self._optional = optional
         self._has_rules = hasattr(kind, "RULES")
+        self._has_slow_rules = hasattr(kind, "HAS_SLOW_RULES")
 
     async def read(self, raw: bytes, content_type: str | None, clock: Clock) -> T:
         """As `decode`; others run in between where that takes long."""
@@ -234,6 +235,8 @@ class BodyDecoder(Generic[T]):
             raw = as_utf8(raw, content_type)
         if len(raw) > ITEMS_AT_ONCE:
             await slices.run(self._count(raw))
+        if self._has_slow_rules:
+            return await asyncio.to_thread(self.decode_json, raw)
         body = self.decode_json(raw)
         await asyncio.sleep(0)  # what is made of so much takes long enough by itself
         return body

@@ -24,7 +24,13 @@ from quorate.wire.jobs import TimelineEvent
 NAMES_TOLD_MAX = 20
 WAITS_TOLD_MAX = 10
 
-_read = msgspec.json.decode
+
+def _read(name: bytes) -> Any:
+    """The name of a step. Earlier releases saved names such as 1e999, which are shown as text."""
+    try:
+        return msgspec.json.decode(name)
+    except msgspec.DecodeError:
+        return name.decode(errors="replace")
 
 
 async def function_of(services: Services, view: JobView) -> Function | None:

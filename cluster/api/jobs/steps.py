@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Annotated
 
-from msgspec import UNSET, Meta, Raw
+from msgspec import UNSET, DecodeError, Meta, Raw, json
 from msgspec.structs import replace
 
 from cluster.actors.proposals.under_way import Quota
@@ -186,6 +186,11 @@ async def _prepared(
     if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
         told = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
         raise ProblemError("payload_too_large", told)
+    try:
+        json.decode(move.name)
+    except DecodeError as error:
+        told = f"the name of this step cannot be read ({error}): name it with a text"
+        raise ProblemError("validation", told) from None
     if told := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", told)
     spec = job.kind.spec

@@ -8,13 +8,15 @@ import asyncio
 from datetime import datetime
 from typing import NamedTuple
 
-from msgspec import Raw
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
 
 from cluster.actors.services import Services
 from cluster.api.access.rights import CONTENTS, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import BodyDecoder
-from cluster.api.jobs.intake import instant_ms
+from cluster.api.jobs.intake import callback_of, instant_ms, spec_of
+from cluster.api.jobs.needs import needs_of
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.schedules.intake import plan_of, timing_problem
@@ -25,6 +27,7 @@ from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
 from cluster.plan import Plan
 from cluster.policy.timing import RELEASES, Occurrence, Omitted, TimingError, local_text
+from cluster.settings import Settings
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
@@ -58,10 +61,20 @@ async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forec
     request, services = call.body, call.services
     now_ms = services.clock.now_ms()
     schedule_id = request.id or ""
+    _check_job(request, services.settings)
     plan = await checked(services, plan_of(request, now_ms), request, schedule_id, now_ms)
     after_ms = _after_ms(services, request.after)
     coming = Coming(services, plan, schedule_id, request.max_executions)
     return await _next(coming, after_ms, request.count, request.omitted, exists=False)
+
+
+def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
+    """The fields of the job may be left out, but those that are given must be valid. Raises
+    ProblemError."""
+    spec_of(replace(request, name="preview") if request.name is UNSET else request, settings)
+    callback_of(request.on_success, "/on_success", settings)
+    callback_of(request.on_failure, "/on_failure", settings)
+    needs_of(request)
 
 
 async def checked(

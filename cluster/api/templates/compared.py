@@ -12,12 +12,12 @@ from cluster.actors.payloads.data_keys import NO_TENANT, tenant_of
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
-from cluster.api.access.redaction import HIDDEN_FIELDS
+from cluster.api.access.redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
 from cluster.api.access.rights import READ_TENANT
 from cluster.api.access.tenants import own, shown
 from cluster.api.http.codec import escape
 from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.api.templates.content import check, kept, read_content
+from cluster.api.templates.content import check, kept, off_loop, read_content
 from cluster.api.templates.finding import find_own, version_of
 from cluster.api.templates.resource import NAMES, ONE
 from cluster.machine.access import views as access_views
@@ -28,9 +28,11 @@ from quorate.wire.template_content import digest_of, whole
 
 routes = Routes("templates", NAMES)
 ABSENT = object()
+# Every change repeats its place, so a value below a longer place is reported as one change.
+PLACE_CHARACTERS_MAX = 200
 
 
-class DiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+class TemplateDiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """Numbers or tags. `after`: left out, the active version; `before`: the one before that."""
 
     before: Annotated[str, Meta(max_length=128)] = ""
@@ -39,11 +41,11 @@ class DiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 def _changes(before: Any, after: Any, at: str = "") -> Iterator[FieldChange]:
     """By the places that differ. Steps of workflows are known by their ids, not by their turn."""
-    if isinstance(before, dict) and isinstance(after, dict):
+    if isinstance(before, dict) and isinstance(after, dict) and len(at) <= PLACE_CHARACTERS_MAX:
         for name in sorted({*before, *after}):
             place = f"{at}/{escape(name)}"
             yield from _changes(before.get(name, ABSENT), after.get(name, ABSENT), place)
-    elif (old := _by_id(before)) and (new := _by_id(after)):
+    elif len(at) <= PLACE_CHARACTERS_MAX and (old := _by_id(before)) and (new := _by_id(after)):
         yield from _changes(old, new, at)
     elif before is ABSENT or after is ABSENT or before != after:
         yield FieldChange(at, None if before is ABSENT else before, _or_none(after))
@@ -67,10 +69,28 @@ def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
     found = [*_changes(whole(old), whole(msgspec.json.decode(after)))]
     if WHO.get().sees_payloads:
         return found
-    return [
-        FieldChange(each.field) if HIDDEN_FIELDS & {*each.field.split("/")} else each
-        for each in found
-    ]
+    return [_hidden_change(each) for each in found]
+
+
+def _hidden_change(change: FieldChange) -> FieldChange:
+    """The change without values that end up in payloads. The middleware hides the fields inside
+    `before` and `after` that it knows by name; it does not read the place."""
+    steps = change.field.split("/")[1:]
+    if steps[0] != "parameters":
+        is_hidden = not (HIDDEN_FIELDS | GIVEN_FIELDS).isdisjoint(steps)
+        return FieldChange(change.field) if is_hidden else change
+    if len(steps) > 2:
+        is_hidden = hidden_parameter({steps[2]: True})[steps[2]] is None
+        return FieldChange(change.field) if is_hidden else change
+
+    def hide(value: Any) -> Any:
+        if value is None:
+            return None
+        if len(steps) == 2:
+            return hidden_parameter(value)
+        return {name: hidden_parameter(each) for name, each in value.items()}
+
+    return FieldChange(change.field, hide(change.before), hide(change.after))
 
 
 def _before(row: Template) -> int:
@@ -82,14 +102,13 @@ def _before(row: Template) -> int:
 @routes.add(
     "GET", f"{ONE}/diff", "Show what is different between two versions", need=READ_TENANT,
 )  # fmt: skip
-async def diff_template(call: Call[None, DiffQuery]) -> wire.TemplateDiff:
+async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDiff:
     services, row = call.services, find_own(call.services, call.path("name"))
     after = version_of(row, call.query.after)
     before = version_of(row, call.query.before or str(_before(row) or after.number))
     texts = [plain(services, each.content) for each in (before, after)]
-    return wire.TemplateDiff(
-        shown(row.name), before.number, after.number, row.active, changes_of(*texts)
-    )
+    changes = await off_loop(sum(map(len, texts)), changes_of, *texts)
+    return wire.TemplateDiff(shown(row.name), before.number, after.number, row.active, changes)
 
 
 @routes.add(
@@ -99,15 +118,17 @@ async def diff_template(call: Call[None, DiffQuery]) -> wire.TemplateDiff:
 async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """Checked as if it were stored."""
     services, name = call.services, call.path("name")
-    content = kept(call.body)
+    content = await off_loop(len(call.raw), kept, call.body)
     await check(services, read_content(content))
+    digest = await off_loop(len(content), digest_of, content)
     row = templates(services.raft.state).find(own(name)) or Template(own(name))
-    active, digest = row.version(row.active), digest_of(content)
+    active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)
     before = None if active is None else plain(services, active.content)
     known = next((each.number for each in row.versions if each.digest == digest), 0)
-    return wire.TemplateDiff(name, row.active, known, row.active, changes_of(before, content))
+    changes = await off_loop(len(before or b"") + len(content), changes_of, before, content)
+    return wire.TemplateDiff(name, row.active, known, row.active, changes)
 
 
 @routes.add(

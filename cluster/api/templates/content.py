@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+import hashlib
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -12,19 +16,40 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.codec import BodyDecoder, encode_json, escape
 from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.notes import said_of
+from cluster.api.routing import BODY_BYTES_MAX
 from cluster.api.schedules.intake import schedule_request
 from cluster.api.schedules.storing import draft
 from cluster.api.workflows.intake import plans_of
 from cluster.api.workflows.resource import require_judged
 from cluster.machine.templates import Template, TemplateVersion
-from quorate.wire.parsing.job_fields import TAGS_MAX
-from quorate.wire.placeholders import Unfit, filled, places, values_of
+from cluster.settings import Settings
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
+from quorate.wire.placeholders import CONTENT_BYTES_MAX, Place, Unfit, filled, places, values_of
 from quorate.wire.template_content import REQUESTS, content_of
-from quorate.wire.templates import TemplateContent, kind_of
+from quorate.wire.templates import TemplateContent, is_far_too_large, kind_of
 
-CONTENT_BYTES_MAX = 256 << 10
+T = TypeVar("T")
+
+AT_ONCE_BYTES = 16 << 10  # Larger templates are processed in a thread.
+DIGEST_BYTES = 6
 _DECODERS = {kind: BodyDecoder(request, optional=False) for kind, request in REQUESTS.items()}
 _read = msgspec.json.Decoder(TemplateContent).decode
+
+
+async def off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
+    """Runs `work`, which visits every value of `size` bytes of JSON, without stalling the node."""
+    return work(*arguments) if size <= AT_ONCE_BYTES else await asyncio.to_thread(work, *arguments)
+
+
+def tag_of(name: str, number: int) -> str:
+    """The tag of the jobs that a version of a template makes. A name that is too long for a tag is
+    cut, and a digest keeps it distinct from other names with the same beginning."""
+    tag = f"template:{name}@{number}"
+    if len(tag) <= LABEL_CHARACTERS_MAX:
+        return tag
+    end = f"~{hashlib.blake2b(name.encode(), digest_size=DIGEST_BYTES).hexdigest()}@{number}"
+    return tag[: LABEL_CHARACTERS_MAX - len(end)] + end
 
 
 def read_content(content: bytes) -> TemplateContent:
@@ -41,6 +66,9 @@ def content_in(services: Services, row: Template, version: TemplateVersion) -> T
 
 def kept(request: TemplateContent) -> bytes:
     """What is kept of it. Raises ProblemError for more than a node remembers."""
+    if is_far_too_large(request):
+        told = f"the template has far more than the {CONTENT_BYTES_MAX} bytes that are allowed"
+        raise ProblemError("payload_too_large", f"{told}: pass large data as parameters")
     content = content_of(request)
     if len(content) > CONTENT_BYTES_MAX:
         told = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
@@ -48,21 +76,77 @@ def kept(request: TemplateContent) -> bytes:
     return content
 
 
-def filled_request(content: TemplateContent, given: dict[str, Any], tag: str = "") -> Any:
-    """The request that the template makes of these values, with its own tag. Raises Unfit."""
+class _ValueProblem(ProblemError):
+    """A refusal that already points to the parameter that causes it."""
+
+    def __init__(self, code: str, name: str, told: str) -> None:
+        super().__init__(code, told, pointer=f"/parameters/{escape(name)}")
+
+
+def _request_bytes_max(settings: Settings) -> int:
+    """A template cannot make a larger request than a client could send directly."""
+    return min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
+
+
+def require_room(placed: list[Place], values: dict[str, Any], settings: Settings) -> None:
+    """Raises ProblemError if the values alone would make too large or too deep a request.
+
+    A value is copied to each of its placeholders, so this is computed before anything is built."""
+    counts = Counter(name for name, _ in placed)
+    sizes: dict[str, int] = {}
+    for name, count in counts.items():
+        text = encode_json(values[name])
+        if is_too_deep(text):
+            told = f"the value of {name} is nested too deeply: {NESTED_MAX} levels are allowed"
+            raise _ValueProblem("validation", name, told)
+        sizes[name] = count * len(text)
+    if (total := sum(sizes.values())) > (most := _request_bytes_max(settings)):
+        name = max(sizes, key=sizes.__getitem__)
+        told = (
+            f"the template uses {name} {counts[name]} times, so the request would have over "
+            f"{total} bytes; {most} are allowed: pass a shorter value, or use it less often"
+        )
+        raise _ValueProblem("payload_too_large", name, told)
+
+
+def filled_request(
+    content: TemplateContent, given: dict[str, Any], tag: str, settings: Settings
+) -> dict[str, Any]:
+    """The request that the template makes of these values, with its own tag. Raises Unfit and
+    ProblemError."""
     kind = kind_of(content)
-    tree = getattr(content, kind)
-    made = filled(tree, values_of(content.parameters, given))
-    for name, value in [*made.items()]:
-        if value is None and isinstance(tree[name], dict):  # as if nobody had said anything of it
-            del made[name]
-    if tag:
-        tagged = made.get("steps", []) if kind == "workflow" else [made]
-        for each in tagged if isinstance(tagged, list) else []:
-            tags = each.get("tags") if isinstance(each, dict) else None
-            if isinstance(each, dict) and isinstance(tags, list | None):
-                each["tags"] = [*(tags or ()), tag]
-    return made
+    tree, values = getattr(content, kind), values_of(content.parameters, given)
+    require_room(places(tree), values, settings)
+    made = filled(tree, values)
+    if not isinstance(made, dict):
+        told = f"a {kind} must be an object: write its fields, and use parameters for their values"
+        raise ProblemError("validation", told, pointer="")
+    # A placeholder that is filled with null counts as a field that was left out.
+    made = {k: v for k, v in made.items() if v is not None or not isinstance(tree.get(k), dict)}
+    if kind != "workflow":
+        return _tagged(made, tag)
+    return {**made, "steps": _tagged_steps(made["steps"], tag)} if "steps" in made else made
+
+
+def _tagged(job: dict[str, Any], tag: str) -> dict[str, Any]:
+    """Returns a copy, because the job may be the value of a parameter that is used elsewhere."""
+    tags = job.get("tags")
+    return {**job, "tags": [*(tags or ()), tag]} if isinstance(tags, list | None) else job
+
+
+def _tagged_steps(steps: Any, tag: str) -> Any:
+    """Tags the steps that run a job. Steps that wait or hold other steps cannot have tags."""
+    if not isinstance(steps, list):
+        return steps
+    tagged = []
+    for step in steps:
+        if not isinstance(step, dict) or step.get("wait_for") is not None:
+            tagged.append(step)
+        elif step.get("workflow") is not None:
+            tagged.append({**step, "workflow": _tagged_steps(step["workflow"], tag)})
+        else:
+            tagged.append(_tagged(step, tag))
+    return tagged
 
 
 def decoded(kind: str, made: Any) -> Any:
@@ -70,24 +154,41 @@ def decoded(kind: str, made: Any) -> Any:
     return _DECODERS[kind].decode_json(encode_json(made))
 
 
+async def read_request(services: Services, kind: str, made: Any) -> Any:
+    """Like `decoded`, with the precautions that the node takes for a large request body."""
+    return await _DECODERS[kind].read(encode_json(made), None, services.clock)
+
+
 async def check(services: Services, content: TemplateContent) -> None:
     """Raises ProblemError for a template whose requests would be refused: tried with examples."""
     kind = kind_of(content)
+    _require_short_samples(content, services.settings)
     samples = {name: each.sample() for name, each in content.parameters.items()}
+    size = len(encode_json(content))
     try:
-        made = filled_request(content, samples, "template:any")
-        request = decoded(kind, made)
-        await _try(services, kind, request)
+        made = await off_loop(
+            size, filled_request, content, samples, "template:any", services.settings
+        )
+        request = await read_request(services, kind, made)
+        await try_request(services, kind, request)
     except Unfit as error:
         told = f"{error} (tried with {_told(samples[error.name])}): give an example that fits"
         raise ProblemError(
             "validation", told, pointer=f"/parameters/{escape(error.name)}/example"
         ) from None
     except ProblemError as problem:
-        raise _placed(content, kind, samples, problem) from None
+        raise await off_loop(size, _placed, content, kind, samples, problem) from None
 
 
-async def _try(services: Services, kind: str, request: Any) -> None:
+def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
+    """The sample of a text parameter is as long as its `min_length`. Raises ProblemError."""
+    least = sum(each.min_length or 0 for each in content.parameters.values())
+    if least > (most := _request_bytes_max(settings)):
+        told = f"the parameters need at least {least} bytes, and a request may have {most}"
+        raise ProblemError("payload_too_large", f"{told}: lower min_length", pointer="/parameters")
+
+
+async def try_request(services: Services, kind: str, request: Any) -> None:
     """All that is asked of a request before it is in the log."""
     if kind == "workflow":
         plans = await Slices(services.clock).run(plans_of(request, services.settings))
@@ -108,7 +209,11 @@ def _placed(
 ) -> ProblemError:
     """Where the template is wrong; if a parameter's example stands there, it may be that."""
     pointer = problem.pointer or ""
+    if isinstance(problem, _ValueProblem):
+        return problem
     for name, path in places(getattr(content, kind)):
+        if len(path) > pointer.count("/"):
+            continue
         at = "".join(f"/{escape(str(step))}" for step in path)
         if at and (pointer == at or pointer.startswith(f"{at}/")):
             told = (

@@ -26,7 +26,7 @@ from cluster.api.jobs.submission import propose
 from cluster.api.schedules.links import opened
 from cluster.api.schedules.render import definition_of
 from cluster.api.schedules.storing import Condition, update
-from cluster.api.templates.content import content_in
+from cluster.api.templates.content import content_in, tag_of
 from cluster.api.templates.remaking import Remaking, Versions, decode_value
 from cluster.machine import views
 from cluster.machine.jobs.job_changes import HoldJobs, Remade, RemakeJobs
@@ -94,9 +94,9 @@ class Following:
         self._services, self._chosen = services, chosen
         self._slices = Slices(services.clock)
         last, number = chosen.row.versions[-1].number, chosen.version.number
-        self._tag = f"template:{chosen.label}@{number}"
+        self._tag = tag_of(chosen.label, number)
         others = (n for n in range(1, last + 1) if n != number)
-        self._tags = {f"template:{chosen.label}@{n}": n for n in others}
+        self._tags = {tag_of(chosen.label, n): n for n in others}
         self._content = content_in(services, chosen.row, chosen.version)
         self._ways: dict[int, Remaking | str] = {}
         # Thousands of jobs have few definitions.
@@ -234,7 +234,7 @@ class Following:
         way = self._ways.get(number)
         if way is None:
             version = self._chosen.row.version(number)
-            old = f"template:{self._chosen.label}@{number}"
+            old = tag_of(self._chosen.label, number)
             way = f"{old} is no longer kept, so its parameters are not known"
             if version is not None:
                 content = content_in(self._services, self._chosen.row, version)
@@ -269,7 +269,7 @@ class Following:
     async def _schedule(self, view: ScheduleView) -> None:
         try:
             said = decode_value(encode_json(definition_of(opened(self._services, view))))
-            request = self._remaking(view.spec).schedule(said)
+            request = self._remaking(view.spec).schedule(said, self._services.settings)
             await update(self._services, view.id, lambda _: request, Condition(view.version, True))
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:

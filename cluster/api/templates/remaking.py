@@ -15,7 +15,7 @@ from cluster.api.http.codec import encode_json
 from cluster.api.jobs.intake import PRIORITIES, check_payload, group_alone
 from cluster.api.jobs.notes import notes_of
 from cluster.api.jobs.placement import keys_of
-from cluster.api.templates.content import decoded, filled_request
+from cluster.api.templates.content import decoded, filled_request, require_room
 from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.jobs.makers import split_tags
 from cluster.machine.jobs.notes import read_notes
@@ -26,7 +26,7 @@ from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.origins import split_origin
 from quorate.wire.parsing.releases import RELEASE
-from quorate.wire.placeholders import PARAM, Unfit, filled, places, read_at, values_of
+from quorate.wire.placeholders import PARAM, VALUE, Unfit, filled, places, read_at, values_of
 from quorate.wire.templates import TemplateContent, kind_of
 
 # When it is due, or too late: a job that waits keeps that.
@@ -73,12 +73,13 @@ class Way:
         self._payload = (
             payload if isinstance(payload, dict | list) and PARAM not in payload else None
         )
+        self._repeats = len(self._after) > len(placed)  # A parameter has several placeholders.
         self._has_notes = not NOTES.isdisjoint({*before, *after})
         self._known: dict[bytes, Shape] = {}
 
-    def made(self, said: dict[str, Any]) -> Any:
-        """The request. Raises Unfit."""
-        return filled_request(self._content, self._values(said), self._versions.names[1])
+    def made(self, said: dict[str, Any], settings: Settings) -> Any:
+        """The request. Raises Unfit, and ProblemError."""
+        return filled_request(self._content, self._values(said), self._versions.names[1], settings)
 
     def job(self, said: dict[str, Any], now_ms: int, settings: Settings) -> Shape:
         """Raises Unfit, and ProblemError."""
@@ -87,10 +88,12 @@ class Way:
             values = values_of(self._content.parameters, given)
             beside = encode_json([values[name] for name in self._beside])
             if (known := self._known.get(beside)) is not None:
+                if self._repeats:
+                    require_room(self._after, values, settings)
                 payload = encode_json(filled(self._payload, values))
                 check_payload(payload, settings)
                 return known._replace(payload=payload)
-        request: JobRequest = decoded("job", self.made(said))
+        request: JobRequest = decoded("job", self.made(said, settings))
         group = group_alone(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
         shape = Shape(group.spec, group.payloads[0], keys_of(request), notes)
@@ -132,6 +135,9 @@ class Remaking:
             self.problem = f"{names[0]} is for a {kind_of(old)}, and {names[1]} for a {kind}"
             return
         trees: tuple[Any, Any] = getattr(old, kind), getattr(new, kind)
+        if any(PARAM in tree or VALUE in tree for tree in trees):
+            self.problem = f"one of the versions has a placeholder for the whole {kind}: {CANNOT}"
+            return
         before, after = ({k: v for k, v in t.items() if k in OF_JOBS} for t in trees)
         if differing := sorted(f for f in LINKS if before.get(f) != after.get(f)):
             told = f"the versions differ in {', '.join(differing)}, which a waiting job keeps"
@@ -144,10 +150,10 @@ class Remaking:
         """Raises Unfit, and ProblemError."""
         return self._job.job(_said(made, payload), now_ms, settings)
 
-    def schedule(self, said: dict[str, Any]) -> Any:
+    def schedule(self, said: dict[str, Any], settings: Settings) -> Any:
         """The request for one with this definition. Raises the same."""
         assert self._schedule is not None
-        made = self._schedule.made(said)
+        made = self._schedule.made(said, settings)
         made.pop("id", None)
         return decoded("schedule", made)
 

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
+from cluster.api.access.redaction import hidden_parameter, sees_choices
 from cluster.api.access.rights import (
     DEFINE_TENANT,
     OPERATE_TENANT,
@@ -20,6 +21,7 @@ from cluster.api.access.usage import ADDRESSES_MAX, require_few
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.codec import escape
 from cluster.api.jobs import single
+from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.render import time_field
@@ -28,10 +30,13 @@ from cluster.api.schedules import resource as schedules
 from cluster.api.templates.content import (
     check,
     content_in,
-    decoded,
     filled_request,
     kept,
+    off_loop,
     read_content,
+    read_request,
+    tag_of,
+    try_request,
 )
 from cluster.api.templates.finding import (
     find,
@@ -57,14 +62,15 @@ from cluster.machine.templates import (
 from quorate.wire import templates as wire
 from quorate.wire.base import Page
 from quorate.wire.jobs import JobView
-from quorate.wire.parsing.job_fields import Label
-from quorate.wire.placeholders import Unfit
+from quorate.wire.parsing.job_fields import Label, PrintableLabel
+from quorate.wire.parsing.limits import COUNT_MAX
+from quorate.wire.placeholders import NO_CHOICE, Unfit
 from quorate.wire.schedules import ScheduleView
 from quorate.wire.template_content import digest_of
 from quorate.wire.workflows import WorkflowView
 
 TENANT_BYTES_MAX = BYTES_MAX // 8
-NAMES = {"name": Label, "tag": Label}
+NAMES = {"name": Label, "tag": wire.VersionTag}
 routes = Routes("templates", NAMES)
 ONE = "/v1/templates/{name}"
 
@@ -76,7 +82,7 @@ class VersionQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 
 class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
-    if_version: Annotated[int, Meta(ge=0, description="Only if it is the active one.")] = 0
+    if_version: Annotated[int, Meta(ge=0, le=COUNT_MAX, description="Only if it is active.")] = 0
 
 
 # -- answers -------------------------------------------------------------------------------------
@@ -99,7 +105,7 @@ def _told(parameter: Any) -> dict[str, Any]:
     from msgspec import to_builtins
 
     said: dict[str, Any] = to_builtins(parameter)
-    return {"type": "string", **said}
+    return {"type": "string", **(said if WHO.get().sees_payloads else hidden_parameter(said))}
 
 
 def _tags(row: Template, number: int) -> list[str]:
@@ -177,7 +183,7 @@ async def change(services: Services, command: Any) -> None:
 
 @routes.add(
     "PUT", ONE, "Store a template, and use it from now on", need=DEFINE_TENANT,
-    problems=("version_mismatch", "feature_level"),
+    problems=("version_mismatch", "feature_level"), places={"name": PrintableLabel},
 )  # fmt: skip
 async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """What is stored already gets the version that it has."""
@@ -185,9 +191,14 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
     table = templates(services.raft.state)
     require_free(services, call.path("name"))
     require_few("templates", name, table.by_name, ADDRESSES_MAX)
-    content = kept(said)
+    if table.find(name) is None:  # Earlier releases accepted any name.
+        check_label(call.path("name"), "/name")
+    if said.source is not None and (fault := wire.tag_fault(said.source)):
+        raise refuse("/source", fault)
+    content = await off_loop(len(call.raw), kept, said)
     await check(services, read_content(content))
-    row, digest, expected = table.find(name), digest_of(content), said.if_version or 0
+    digest = await off_loop(len(content), digest_of, content)
+    row, expected = table.find(name), said.if_version or 0
     if row is None or not _is_stored(row, digest, said) or expected not in (0, row.active):
         _require_share(table, len(content))
         await change(
@@ -212,8 +223,8 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
 async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     """A version with a tag is kept."""
     row, tag = find_own(call.services, call.path("name")), call.path("tag")
-    if tag.isdecimal():
-        raise ProblemError("validation", "a number is a version: take a name", pointer="/tag")
+    if fault := wire.tag_fault(tag):
+        raise refuse("/tag", fault)
     version = version_of(row, call.body.version)
     await change(call.services, TagTemplate(row.name, tag, version.number))
     return view_of(call.services, find_own(call.services, call.path("name")), version)
@@ -234,7 +245,7 @@ async def delete_template(call: Call[None, DeleteQuery]) -> None:
 # -- use -----------------------------------------------------------------------------------------
 
 
-def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
+async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     """Kind, version and request. Raises ProblemError that names the parameter, its type and the
     version."""
     said, services = call.body, call.services
@@ -246,11 +257,17 @@ def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     content = content_in(services, row, version)
     kind, label = wire.kind_of(content), f"{call.path('name')}@{version.number}"
     try:
-        made = filled_request(content, said.parameters, f"template:{label}")
+        size, tag = len(version.content) + len(call.raw), tag_of(call.path("name"), version.number)
+        made = await off_loop(
+            size, filled_request, content, said.parameters, tag, services.settings
+        )
     except Unfit as error:
         parameter = content.parameters.get(error.name)
         about = f", a parameter of type {parameter.type}" if parameter is not None else ""
-        told = f"{error.name:.64}{about} of template {label}: {error}"
+        why = str(error)
+        if why.startswith(NO_CHOICE) and not sees_choices():
+            why = f"{NO_CHOICE} its choices, which this key may not see"
+        told = f"{error.name:.64}{about} of template {label}: {why}"
         pointer = f"/parameters/{escape(error.name)}"
         raise ProblemError("validation", told, pointer=pointer) from None
     return kind, version.number, _with_options(kind, made, said)
@@ -280,8 +297,8 @@ def _with_options(kind: str, made: dict[str, Any], said: wire.FillRequest) -> di
 )  # fmt: skip
 async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
     """Checked as if it were submitted."""
-    kind, version, made = fill(call)
-    decoded(kind, made)
+    kind, version, made = await fill(call)
+    await try_request(call.services, kind, await read_request(call.services, kind, made))
     return wire.FilledAnswer(kind, version, made)
 
 
@@ -301,8 +318,8 @@ async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAn
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
 async def submit_template(call: Call[wire.FillRequest, Query]) -> web.StreamResponse:
-    kind, _, made = fill(call)
-    request = decoded(kind, made)
+    kind, _, made = await fill(call)
+    request = await read_request(call.services, kind, made)
     as_asked: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
     as_asked.proof = call.proof
     if kind == "job":

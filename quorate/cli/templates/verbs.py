@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 COLUMNS = ("name", "kind", "active_version", "parameters", "tags", "description")
 HISTORY = ("at", "version", "active", "tags", "by", "reason")
 SCOPE = "templates"
+NEVER_CODE = (
+    "A rollback restores parameters and options, never code. If the task's code is at fault, "
+    "deploy the earlier release of its workers."
+)
 
 
 def add(verbs: Commands) -> None:
@@ -34,7 +38,8 @@ def add(verbs: Commands) -> None:
     diff.add_argument("before", nargs="?", help="number or tag (the one before the active one)")
     diff.add_argument("after", nargs="?", help="number or tag (the active one)")
     define.add(verbs)
-    rollback = ask(verbs, "rollback", run_rollback, "use the version of before, or any other")
+    restores = "restore the parameters and options of another version (never code)"
+    rollback = ask(verbs, "rollback", run_rollback, restores)
     rollback.add_argument("name")
     before = "number or tag (the one used before)"
     rollback.add_argument("to", nargs="?", metavar="VERSION", help=before)
@@ -128,9 +133,8 @@ async def run_rollback(client: Client, args: Namespace) -> Shown:
     )  # fmt: skip
     for each in view.left:
         complain(f"{each.kind} {each.id} keeps its version: {each.reason}")
-    return done(
-        f"template {args.name} is at version {view.active_version}{_also(args, view)}", view
-    )
+    told = f"template {args.name} is at version {view.active_version}{_also(args, view)}"
+    return done(f"{told}\n{NEVER_CODE}", view)
 
 
 def _also(args: Namespace, view: ActivatedTemplate) -> str:

@@ -98,12 +98,19 @@ Metadata = Annotated[
     Meta(max_length=METADATA_MAX, description='Texts to find it by, as {"order": "42"}.'),
 ]
 # -- what filters say of these
+# A search needs a letter, a digit or _. In JavaScript \w means ASCII only, so the pattern lists the
+# common punctuation and symbols instead. The node refuses the rare ones as well.
+WORD_CHARACTER = (
+    r"[^\x00-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\xa9\xab-\xb1\xb4\xb6-\xb8\xbb\xbf\xd7\xf7"
+    r"\u2000-\u206f\u20a0-\u20ff\u2190-\u245f\u2500-\u2775]"
+)
 WantedWords = Annotated[
     str,
     Meta(
         min_length=1,
         max_length=NOTE_CHARACTERS_MAX,
         description="Whole words of the description, in any case and order.",
+        extra_json_schema={"pattern": WORD_CHARACTER},
     ),
 ]
 WantedMetadata = Annotated[Metadata, Meta(min_length=1)]

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 from api_fakes import Api, serving
+from msgspec import Raw
 
 from cluster.machine.durable import table
+from cluster.machine.durable.records import AdvanceFunctions, Await, Wait
 from cluster.machine.snapshot import dump
 from quorate.wire import durable as wire
 
@@ -161,3 +163,13 @@ async def test_whoever_cleans_up_hears_whether_a_worker_still_does(api):
     assert (await api.get(f"/v1/jobs/{job_id}/steps"))["is_stopping"]
     await api.node.registry.leave(worker.id)
     assert not (await api.get(f"/v1/jobs/{job_id}/steps"))["is_stopping"]
+
+
+async def test_a_name_that_cannot_be_read_is_refused(api: Api) -> None:
+    steps = await started(api)
+    move = steps.move("sleep", name=Raw(b"1e999"), seconds=60)
+    assert await steps.say(move) == ["validation"]
+    # An earlier release has saved such a name.
+    wait = Await(int(steps.job_id), 1, 1, Wait(1, b"1e999", 0, ()))
+    await api.node.proposer.propose(AdvanceFunctions(0, [wait]))
+    assert "waits for 1e999" in str(await api.get(f"/v1/jobs/{steps.job_id}/why"))

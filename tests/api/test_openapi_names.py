@@ -1,0 +1,65 @@
+"""Classes with the same name do not replace each other in the OpenAPI document."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from msgspec import defstruct
+
+from cluster.api.components import schemas_of
+from cluster.api.openapi import build_document
+from cluster.api.table import TABLE
+
+
+@pytest.fixture(scope="module")
+def document() -> dict[str, Any]:
+    return build_document(TABLE, "1")
+
+
+def parameters(document: Any, method: str, path: str) -> dict[str, Any]:
+    return {each["name"]: each["schema"] for each in document["paths"][path][method]["parameters"]}
+
+
+def component(document: Any, schema: Any) -> Any:
+    return document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+
+
+def test_each_diff_has_its_own_parameters(document: Any) -> None:
+    of_schedule = parameters(document, "post", "/v1/schedules/{schedule_id}/diff")
+    assert "count" in of_schedule
+    assert "before" not in of_schedule
+    assert "before" in parameters(document, "get", "/v1/templates/{name}/diff")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "field"),
+    [("post", "/v1/workers/release", "worker_id"), ("get", "/v1/jobs/{job_id}/steps", "began")],
+)
+def test_each_list_has_its_own_items(document: Any, method: str, path: str, field: str) -> None:
+    answer = document["paths"][path][method]["responses"]["200"]["content"]["application/json"]
+    items = component(document, answer["schema"])["properties"]["items"]["items"]
+    assert field in component(document, items)["properties"]
+
+
+def test_two_classes_of_one_name_are_refused() -> None:
+    twins = [defstruct("Twin", [(name, int)], module=name) for name in ("one", "other")]
+    with pytest.raises(ValueError, match="both called Twin"):
+        schemas_of(twins)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "name", "good", "bad"),
+    [
+        ("get", "/v1/jobs", "description", "\u65e5\u672c", "*"),
+        ("get", "/v1/dlq", "description", "* a", "- -"),
+        ("put", "/v1/templates/{name}/tags/{tag}", "tag", "v2027", "2027"),
+    ],
+)
+def test_patterns_say_what_the_node_refuses(
+    document: Any, method: str, path: str, name: str, good: str, bad: str
+) -> None:
+    pattern = parameters(document, method, path)[name]["pattern"]
+    assert re.search(pattern, good)
+    assert not re.search(pattern, bad)
