@@ -18,6 +18,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.model import JobSpec
 from cluster.plan import Plan, Trigger
+from cluster.policy.timing import RELEASES
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 NOW, OLDER = "tzdata 2026.2, croniter 7.0.0", "tzdata 2026.1, croniter 7.0.0"
@@ -187,3 +188,16 @@ async def test_a_schedule_that_is_due_is_launched_first() -> None:
     assert [job.extra.nominal_ms for job in jobs if job.extra] == [due_ms]
     assert next_of(rig, "s") == noon_ms(rig)
     assert rig.raft.state.releases == NOW
+
+
+@virtual
+async def test_an_upgrade_corrects_the_next_run_of_a_wrapping_range() -> None:
+    """Releases that had no version of the cron rules planned `23-7/2` at even hours."""
+    rig = await leading(RELEASES.partition(", cron-rules")[0])
+    plan = Plan((Trigger(cron="0 23-7/2 * * *"),))
+    await put(rig, "night", plan, noon_ms(rig) + 14 * HOUR_MS)
+    await rig.resign()
+    await lead(rig, RELEASES)
+    await asyncio.sleep(1)
+    assert replanned(rig) == ["night"]
+    assert next_of(rig, "night") // HOUR_MS % 24 in (23, 1, 3, 5, 7)

@@ -14,6 +14,7 @@ from timing_helpers import NO_CALENDARS, ahead, at, cron, shown
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import TimingError, check
 from cluster.policy.timing.explain import explain
+from quorate.wire.parsing.timing import fields
 from quorate.wire.parsing.timing.days import DAY_MAX, _next_other, next_day
 from quorate.wire.parsing.timing.parse import parse
 
@@ -206,3 +207,38 @@ def test_a_plan_in_english() -> None:
         explain(plan)
         == "Every 90 seconds and every minute, up to 30 seconds later, by jitter (UTC)."
     )
+
+
+@pytest.mark.parametrize(
+    ("place", "field", "expected"),
+    [
+        (fields.HOUR, "23-7/2", (1, 3, 5, 7, 23)),
+        (fields.HOUR, "22-6/3,12", (1, 4, 12, 22)),
+        (fields.MINUTE, "50-10/7", (4, 50, 57)),
+        (fields.DAY, "30-4/2", (1, 3, 30)),
+        (fields.MONTH, "nov-mar/2", (1, 3, 11)),
+        (fields.WEEKDAY, "sat-tue/2", (1, 6)),
+        (fields.WEEKDAY, "5-7/2", (0, 5)),
+        (fields.WEEKDAY, "6-7/2", (6,)),
+    ],
+)
+def test_a_step_keeps_counting_when_its_range_wraps_around(
+    place: int, field: str, expected: tuple[int, ...]
+) -> None:
+    assert fields.values(place, field, "") == expected
+
+
+@pytest.mark.parametrize("field", ["24-7/2", "23-7/0", "sat-tue/2"])
+def test_an_invalid_wrapping_range_is_refused(field: str) -> None:
+    with pytest.raises(TimingError, match="not possible for the hour"):
+        fields.values(fields.HOUR, field, "")
+
+
+@pytest.mark.parametrize("place", range(fields.MINUTE, fields.YEAR))
+def test_stepped_ranges_mean_the_same_as_in_celery(place: int) -> None:
+    low, high = fields.LIMITS[place]
+    celery = pytest.importorskip("celery.schedules").crontab_parser(high - low + 1, low)
+    rng = Random(place)
+    for _ in range(150):
+        field = f"{rng.randint(low, high)}-{rng.randint(low, high)}/{rng.randint(1, high)}"
+        assert set(fields.values(place, field, "")) == celery.parse(field), field

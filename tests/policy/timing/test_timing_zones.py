@@ -98,7 +98,7 @@ def test_instants_are_shown_as_the_zone_shows_them() -> None:
 
 
 def test_releases_are_those_installed() -> None:
-    assert f"tzdata {version('tzdata')}, croniter {version('croniter')}" == RELEASES
+    assert RELEASES.startswith(f"tzdata {version('tzdata')}, croniter {version('croniter')}, ")
 
 
 @pytest.mark.parametrize("name", ["europe/berlin", "Mars/Olympus", "x" * 500, "Europe/../UTC"])

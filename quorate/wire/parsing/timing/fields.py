@@ -1,7 +1,8 @@
 """The text of a cron expression, field by field: croniter expands, this file says what is allowed.
 
-Two habits of croniter are not passed on: an equal range (`3-3`) would be the whole cycle, and `R`
-would be drawn anew at each reading. `H` is a hash of the schedule's id, so it is always the same.
+Three habits of croniter are not passed on: an equal range (`3-3`) would be the whole cycle, a range
+that wraps around (`23-7/2`) would lose its step at the end of the cycle, and `R` would be drawn
+anew at each reading. `H` is a hash of the schedule's id, so it is always the same.
 """
 
 from __future__ import annotations
@@ -11,6 +12,9 @@ from functools import lru_cache
 
 from quorate.wire.parsing.timing.errors import TimingError
 
+# Raise this number when an expression gets a different meaning. The first leader that has the new
+# number then recomputes the next run of all stored cron schedules.
+RULES_VERSION = 2
 EXPRESSION_CHARACTERS_MAX = 256
 CACHE_FIELDS_MAX = 8192  # expressions differ, their fields are mostly the same
 
@@ -43,6 +47,7 @@ _DRAWN = re.compile(r"(^|,)r($|[,(/])")
 _HASHED = re.compile(r"(^|,)h($|[,(/])")
 _YEARS = re.compile(r"(?:\*|(\d{4})(?:-(\d{4}))?)(?:/([1-9]\d{0,3}))?")
 _EQUAL_RANGE = re.compile(r"^(\w+)-\1(/[1-9]\d*)?$")
+_STEPPED_RANGE = re.compile(r"(\d+|[a-z]{3})-(\d+|[a-z]{3})/(0*[1-9]\d*)")
 
 
 def split(expression: str) -> tuple[str, ...]:
@@ -155,4 +160,20 @@ def impossible(place: int, field: str) -> TimingError:
 def _plain(place: int, term: str) -> str:
     if equal := _EQUAL_RANGE.match(term):
         return equal[1]
+    if stepped := _STEPPED_RANGE.fullmatch(term):
+        return _unwrapped(place, *stepped.groups()) or term
     return HASHED_DAY if term == "h" and place == DAY else term
+
+
+def _unwrapped(place: int, start: str, end: str, step: str) -> str:
+    """Lists the values of a range that wraps around: hours `23-7/2` are `23,1,3,5,7`. Returns an
+    empty string for any other range, including an invalid one."""
+    try:
+        (first,), (last,) = values(place, start, ""), values(place, end, "")
+    except TimingError:
+        return ""
+    if first <= last:
+        return ""
+    low, high = LIMITS[place]
+    cycle = [*range(first, high + 1), *range(low, last + 1)]
+    return ",".join(map(str, cycle[:: int(step)]))

@@ -20,12 +20,15 @@ from msgspec import Struct
 from quorate.wire.installed import release_of
 from quorate.wire.parsing.timing.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.timing.errors import TimingError
+from quorate.wire.parsing.timing.fields import RULES_VERSION
 from quorate.wire.parsing.timing.zone_hints import like
 
 if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
 
-RELEASES = f"tzdata {release_of('tzdata')}, croniter {release_of('croniter')}"
+RELEASES = (
+    f"tzdata {release_of('tzdata')}, croniter {release_of('croniter')}, cron-rules {RULES_VERSION}"
+)
 END_S = DAY_MAX * DAY_S
 WEEK_S = 7 * DAY_S
 NAME_CHARACTERS_MAX = 64
