@@ -1,7 +1,8 @@
 """Gives jobs that want something of their worker to those that have it.
 
-Most jobs want nothing and never get here. These are looked at before the others, the most urgent
-first, so that a free slot on the right worker is not taken by somebody who could go anywhere.
+Most jobs want nothing and never get here. Jobs with requirements are placed first, the most urgent
+first, so that a job that could run anywhere does not take the only suitable slot. Priority and age
+still hold: a plain job that is ahead in line gets the slot if it has no free slot elsewhere.
 
 There may be a job for each of ten thousand hosts. So each is looked at when it comes, and again
 when a worker has room that it lacked; else it rests, and costs nobody anything.
@@ -10,7 +11,7 @@ when a worker has room that it lacked; else it rests, and costs nobody anything.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import count, islice
 from operator import itemgetter
 
@@ -18,7 +19,14 @@ from cluster.actors.dispatch.affinity import sticky_value
 from cluster.actors.dispatch.capacity import Share
 from cluster.actors.dispatch.kept_workers import KeptWorkers
 from cluster.actors.dispatch.queues.keyed import KeyedLane
-from cluster.actors.dispatch.queues.lane_heaps import HELD_BY_NOBODY
+from cluster.actors.dispatch.queues.lane_heaps import (
+    ALL,
+    HELD_BY_NOBODY,
+    AnyLane,
+    LaneHeaps,
+    Place,
+    room_of,
+)
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.dispatch.resting import Resting as RestingLane
@@ -351,18 +359,73 @@ class Placement:
             (liking_of(session), session) for session in self._able(lane, wants, among, len(lane))
         ]
         equals = Counter(liking for liking, _ in able)
+        suitable = {session for _, session in able}
         for liking, session in able:
             if lane.head() is None:
                 break
             fair = -(-len(lane) // equals[liking])  # others come when these are full
             equals[liking] -= 1
-            room = min(self._room(session, wants), session.credit, jobs_max)
-            jobs = self._ready.take([lane], min(room, fair))
-            if jobs:
-                session.credit -= len(jobs)
-                self._give(session.worker_id, wants, jobs)
+            most = min(self._room(session, wants), fair)
+            if jobs := self._take(lane, session, suitable, most, jobs_max):
                 shares.append(Share(session, jobs))
         return shares
+
+    def _take(
+        self, lane: KeyedLane, session: Session, suitable: Container[Session], most: int,
+        jobs_max: int,
+    ) -> Sequence[Job]:  # fmt: skip
+        """Takes up to `most` jobs of the lane for a worker, and the plain jobs that are ahead of
+        them in line; at most `jobs_max` in all. `suitable` are the workers that suit the lane."""
+        assert lane.wants is not None and session.pool is not None
+        plain, count = session.pool.served(self._ready), min(session.credit, jobs_max)
+        taken: list[Job] = []
+        placed: list[Job] = []
+        crowded: set[AnyLane] = set()  # plain lanes that need this worker's slots
+        is_contested = plain.look()
+        while len(taken) < count and len(placed) < most and (head := lane.head()) is not None:
+            rival = self._first_plain(plain, lane) if is_contested else None
+            if rival is not None and rival[0] < head:
+                # `take` keeps the turns of tenants and weighted queues, and charges them.
+                if rival[2] not in crowded and not self._fits_elsewhere(rival[2], suitable):
+                    crowded.add(rival[2])
+                jobs = plain.take(1) if rival[2] in crowded else ()
+                is_contested = bool(jobs)
+                taken += jobs
+                continue
+            wanted = 1 if rival is not None else min(count - len(taken), most - len(placed))
+            jobs = self._ready.take([lane], wanted)
+            taken += jobs
+            placed += jobs
+            if rival is None or not jobs:
+                break
+        session.credit -= len(taken)
+        if placed:
+            self._give(session.worker_id, lane.wants, placed)
+        return taken
+
+    def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
+        """The first plain job that may start. Priorities count only within the lane's tenant, or
+        within its queue if queues have weights."""
+        room, turns = self._ready.room, self._ready.turns
+        group = turns.group_of(lane.queue) if turns is not None else ALL
+        if not plain.has_group(group):
+            return None
+        while (first := plain.first(group)) is not None:
+            if room is None or room_of(room, first[2]):
+                break
+            plain.take_first(group, 0)  # sets the lane aside until its limit has room again
+        return first
+
+    def _fits_elsewhere(self, plain: AnyLane, suitable: Container[Session]) -> bool:
+        """Whether other workers than these have free slots for all jobs of a plain lane."""
+        left = self._ready.waits(plain)
+        for session in self._registry.capacity.free_for(*plain.key):
+            self._looks -= 1
+            if session not in suitable:
+                left -= session.credit
+                if left <= 0:
+                    return True
+        return False
 
     def _serve_by_key(
         self, lane: KeyedLane, wants: Wants, able: list[Session], jobs_max: int
@@ -373,6 +436,7 @@ class Placement:
         likings = {session: liking_of(session) for session in able}
         for session in able:
             ring.add(session.worker_id)
+        suitable = set(able)
         while able and jobs_max and (head := lane.head()) is not None:
             value = sticky_value(self._raft.state, self._ready, lane.queue, head[2])
             near = ring.near(value) if value is not None else []
@@ -381,12 +445,10 @@ class Placement:
             if session.credit <= 0 or self._room(session, wants) <= 0:
                 able.remove(session)
                 continue
-            jobs = self._ready.take([lane], 1)
+            jobs = self._take(lane, session, suitable, 1, jobs_max)
             if not jobs:
                 break
-            jobs_max -= 1
-            session.credit -= 1
-            self._give(session.worker_id, wants, jobs)
+            jobs_max -= len(jobs)
             given.setdefault(session, []).extend(jobs)
         return [Share(session, jobs) for session, jobs in given.items()]
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 
+import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
@@ -20,8 +22,10 @@ def offer(**labels: str) -> WorkerSpec:
     return replace(SPEC, queues=("*",), labels=named)
 
 
-async def submit(rig: Rig, count: int, wants: Wants, timeout_ms: int = 60_000) -> list[int]:
-    group = JobGroup(JobSpec("work", timeout_ms=timeout_ms), [b"null"] * count)
+async def submit(
+    rig: Rig, count: int, wants: Wants, timeout_ms: int = 60_000, priority: int = 5
+) -> list[int]:
+    group = JobGroup(JobSpec("work", priority=priority, timeout_ms=timeout_ms), [b"null"] * count)
     keyed = KeyJobs([KeySet((), wants)], [1] * count)
     result = await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
     return list(range(result.first, result.first + result.count))  # type: ignore[union-attr]
@@ -151,4 +155,61 @@ async def test_no_worker_is_kept_for_a_queue_that_is_full() -> None:
     await complete(rig, worker_id, sink, small)
     await asyncio.sleep(1)
     assert sink.ids()[-1] == large
+    await rig.resign()
+
+
+EU = Wants(requires=(("zone", "eu"),))
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("sticky_by", ["", "customer"])
+@pytest.mark.parametrize("wants", [EU, gpus(1), Wants(prefers=(("zone", "eu"),))])
+@virtual
+async def test_priority_and_age_hold_between_plain_jobs_and_jobs_with_requirements(
+    slots: int, sticky_by: str, wants: Wants
+) -> None:
+    rig, rng, submitted = Rig(), Random(slots), list[tuple[int, int]]()
+    await rig.lead([rig.dispatcher])
+    if sticky_by:
+        await rig.proposer.propose(SetLimit("queue", "default", sticky_by=sticky_by))
+    for _ in range(40):
+        priority = rng.choice((1, 5, 9))
+        if rng.random() < 0.5:
+            (job_id,) = await submit(rig, 1, wants, priority=priority)
+        else:
+            job_id = await rig.submit(1, JobSpec("work", priority=priority))
+        submitted.append((priority, job_id))
+    in_order = [job_id for _, job_id in sorted(submitted)]
+    worker_id, sink = await rig.worker(slots, offer(zone="eu", resource_gpu="99"))
+    for count in range(slots, 41, slots):
+        await asyncio.sleep(0.1)
+        assert sorted(sink.ids()) == sorted(in_order[:count])
+        rig.registry.grant(worker_id, slots)
+    await rig.resign()
+
+
+@virtual
+async def test_an_urgent_plain_job_leaves_the_special_worker_if_another_one_is_free() -> None:
+    rig = Rig()
+    await rig.lead([rig.dispatcher])
+    (eu_id, eu), (us_id, us) = [await rig.worker(0, offer(zone=zone)) for zone in ("eu", "us")]
+    placed, urgent = await submit(rig, 1, EU), await rig.submit(2, JobSpec("work", priority=1))
+    rig.registry.grant(eu_id, 1)
+    rig.registry.grant(us_id, 2)
+    await asyncio.sleep(0.1)
+    assert (eu.ids(), us.ids()) == (placed, [urgent, urgent + 1])
+    await rig.resign()
+
+
+@virtual
+async def test_plain_jobs_at_their_limit_do_not_hold_up_jobs_with_requirements() -> None:
+    rig = Rig()
+    await rig.lead([rig.dispatcher])
+    await rig.proposer.propose(SetLimit("queue", "narrow", concurrency=1))
+    urgent = await rig.submit(5, JobSpec("work", "narrow", priority=1))
+    await rig.submit(5, JobSpec("work", priority=9))
+    placed = await submit(rig, 5, EU)
+    _, sink = await rig.worker(3, offer(zone="eu"))
+    await asyncio.sleep(0.1)
+    assert sink.ids() == [urgent, *placed[:2]]
     await rig.resign()

@@ -165,6 +165,9 @@ class LaneHeaps:
     def groups(self) -> list[Group]:
         return [*self._heaps]
 
+    def has_group(self, group: Group) -> bool:
+        return group in self._heaps
+
     def first(self, group: Group) -> Place | None:
         """The lane of a group whose job comes first."""
         heap, known = self._heaps[group], self._first
