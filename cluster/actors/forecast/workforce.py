@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from cluster.actors.forecast.shifts import Shifts
+from cluster.actors.scaling.labelled import LabelledPools
 from cluster.actors.scaling.scaling import names_of
 from cluster.history.crews import Queues
 from cluster.machine.model import WorkerSpec
@@ -72,7 +73,10 @@ class Workforce:
         viewer: Viewer = ANYBODY,
     ) -> None:  # fmt: skip
         rows = [row for row in state.tables.workers.values() if not row.draining]
-        names = _names({pool_of(row.spec) for row in rows}, viewer)
+        labelled, keys = LabelledPools(state), dict.fromkeys(pool_of(row.spec) for row in rows)
+        for each in keys:
+            labelled.add(each)
+        names = _names({labelled.pool(each) for each in keys}, viewer)
         found: dict[tuple[object, ...], Crew] = {}
         is_placed = bool(state.tables.job_keys.placed)
         for row in rows:
@@ -81,7 +85,9 @@ class Workforce:
             labels = spec.labels if is_placed else {}
             key = (pool, spec.tasks, *sorted(labels.items()))
             if key not in found:
-                found[key] = Crew(names.get(pool, ""), spec.queues, spec.tasks, labels, [])
+                found[key] = Crew(
+                    names.get(labelled.pool(pool), ""), spec.queues, spec.tasks, labels, []
+                )
             found[key].rows.append(row)
         self.crews = [*found.values()]
         self.of_worker = {

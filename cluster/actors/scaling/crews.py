@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Set
 from itertools import chain
 from typing import NamedTuple
 
+from cluster.actors.scaling.labelled import LabelledPools
 from cluster.actors.scaling.same_code import SameCode
 from cluster.machine.base.steps import Steps
 from cluster.machine.model import WorkerSpec
@@ -105,7 +106,7 @@ class Crews:
         if pool is None:
             pool = self.pools[key] = Pool(key, spec.slots)
         labels = {name: spec.labels[name] for name in asked if name in spec.labels}
-        offer = key, spec.tasks, tuple(sorted(labels.items())), is_past
+        offer = key, spec.queues, spec.tasks, tuple(sorted(labels.items())), is_past
         if offer not in self._seen:
             self._seen.add(offer)
             resources = sum(name.startswith(RESOURCE) for name in spec.labels)
@@ -122,7 +123,16 @@ def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
     """`asked` are the labels that some job wants or avoids."""
     found, same, jobs = Crews(), SameCode(), state.tables.jobs
     rows = list(state.tables.workers.values())
-    past = [each.spec for each in state.tables[PastPools].rows()]
+    labelled = LabelledPools(state)
+    for count, row in enumerate(rows, 1):
+        if not count % PORTION:
+            yield
+        labelled.add(pool_of(row.spec))
+    past = [each.spec for each in labelled.add_departed(state.tables[PastPools].rows())]
+
+    def key_of(spec: WorkerSpec) -> PoolKey:
+        return labelled.pool(same.pool(pool_of(spec)))
+
     for count, spec in enumerate(chain((row.spec for row in rows), past), 1):
         if not count % PORTION:
             yield
@@ -130,7 +140,7 @@ def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
     for count, row in enumerate(rows, 1):
         if not count % PORTION:
             yield
-        pool = found._add(same.pool(pool_of(row.spec)), row.spec, asked, is_past=row.draining)
+        pool = found._add(key_of(row.spec), row.spec, asked, is_past=row.draining)
         if row.draining:  # it takes nothing more
             continue
         pool.workers += 1
@@ -144,7 +154,7 @@ def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
             found.running_s[name] = max(found.running_s.get(name, 0.0), ran_s)
     for spec in past:
         yield
-        found._add(same.pool(pool_of(spec)), spec, asked, is_past=True)
+        found._add(key_of(spec), spec, asked, is_past=True)
     tables = found._offers, found._past, found._past_queues
     for count, offers in enumerate([*chain.from_iterable(each.values() for each in tables)]):
         if not count % PORTION:

@@ -11,6 +11,7 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.scaling.crews import crews
 from cluster.actors.scaling.demand import Lot, waiting
+from cluster.actors.scaling.labelled import LabelledPools
 from cluster.actors.scaling.lead import MAX_MS, Lead
 from cluster.actors.scaling.needs import Need, needs
 from cluster.actors.scaling.run_times import Read, RunTimes
@@ -151,6 +152,8 @@ class Scaling:
     async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
         slices, same = Slices(self.clock), SameCode()
         rows = list(self._raft.state.tables.workers.values())
+        if pool[0]:
+            return await self._labelled(pool, rows, slices)
         same.add(pool)
         for row in rows:
             await slices.step()
@@ -159,6 +162,19 @@ class Scaling:
         for row in rows:
             await slices.step()
             if same.pool(pool_of(row.spec)) == key:
+                found.append(row)
+        return found
+
+    async def _labelled(
+        self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
+    ) -> list[WorkerRow]:
+        """The workers of a labelled pool. The caller's key was checked against the pool's queues,
+        so a worker that has just come with other queues is left out."""
+        labelled, queues, found = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
+        owner = labelled.owner(pool)
+        for row in rows:
+            await slices.step()
+            if queues.issuperset(row.spec.queues) and labelled.owner(pool_of(row.spec)) == owner:
                 found.append(row)
         return found
 

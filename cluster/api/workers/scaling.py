@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 from msgspec import Meta
@@ -55,9 +56,10 @@ async def _only(scaling: Scaling, name: str, target_s: float = 0) -> Need:
         return pools[name]
     like = [each for each in pools if each.startswith(f"{name}#")]
     if like:
-        told = (
-            f"several pools are called {name}: say {' or '.join(like[:NAMED_MAX])}, or start the "
-            "workers of each with `--label pool=NAME`"
+        told = (f"several pools are called {name}: say {' or '.join(like[:NAMED_MAX])}, or ") + (
+            "use a key of one tenant, because several tenants use this label"
+            if all(pools[each].pool.key[0] for each in like)
+            else "start the workers of each with `--label pool=NAME`"
         )
         raise ProblemError("ambiguous_pool", told)
     known = ", ".join([*pools][:NAMED_MAX]) or "none yet"
@@ -77,28 +79,35 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     others. What will be due soon counts already."""
     scaling, target_s = call.services.scaling, call.query.target_seconds or 0
     if call.query.pool is None:
-        pools = await pools_of(scaling, target_s)
+        pools = every = await pools_of(scaling, target_s)
     else:
         pools = {call.query.pool: await _only(scaling, call.query.pool, target_s)}
+        every = await pools_of(scaling, target_s)
     slots, slices = call.query.worker_slots or 0, Slices(call.services.clock)
     views = list[wire.PoolView]()
-    for name, need in pools.items():  # each queue that nobody has served is one
+    counted_in: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
+    for name, need in every.items():  # each queue that nobody has served is one
         await slices.step()
-        views.append(view_of(name, need, slots))
+        counted_in.update(dict.fromkeys(need.pool.key[1] if need.waiting else (), name))
+    for name, need in pools.items():
+        await slices.step()
+        views.append(view_of(name, need, slots, counted_in))
     return wire.ScalingAnswer(views)
 
 
-def view_of(name: str, need: Need, worker_slots: int = 0) -> wire.PoolView:
+def view_of(
+    name: str, need: Need, worker_slots: int = 0, counted_in: Mapping[str, str] = {}
+) -> wire.PoolView:
     pool = need.pool
     return wire.PoolView(
         name, [*map(shown, pool.key[1])], need.wanted_slots, pool.slots, pool.busy,
         need.wanted_workers(worker_slots), pool.workers, round(need.waiting), round(need.due),
         need.held.total(), sorted(need.held), round(need.work_s, 1), need.lead_ms / 1000,
-        _why(need),
+        _why(need, counted_in),
     )  # fmt: skip
 
 
-def _why(need: Need) -> str:
+def _why(need: Need, counted_in: Mapping[str, str]) -> str:
     said = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
     if need.waiting:
         said.append(f"jobs that wait: {need.waiting:.0f}")
@@ -108,6 +117,14 @@ def _why(need: Need) -> str:
         said.append(f"work: about {need.work_s:.0f} s")
     if need.held:
         said.append(f"held by {', '.join(sorted(need.held))}: {need.held.total()}")
+    label, queues, _ = need.pool.key
+    other = next((counted_in[queue] for queue in queues if queue in counted_in), None)
+    if other is not None and not (said or label or need.pool.workers):
+        return (
+            f"jobs wait in pool {other}, which serves some of the same queues. If that pool "
+            "replaced this one, start its workers with `--label pool=NAME`, so that its name no "
+            "longer changes with its queues"
+        )
     return "; ".join(said) or "nothing waits"
 
 

@@ -26,7 +26,8 @@ PoolKey = tuple[str, tuple[str, ...], tuple[str, ...]]
 
 def pool_of(spec: WorkerSpec) -> PoolKey:
     """Its label and its queues, which begin with the tenant. Without a label also its tasks: these
-    may change with every release of the users' code."""
+    may change with every release of the users' code. Scaling joins keys that have the same label
+    (`LabelledPools`)."""
     name = spec.labels.get(POOL, "")
     return name, spec.queues, () if name else spec.tasks
 

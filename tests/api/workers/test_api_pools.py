@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from api_fakes import Api
 from test_api_scaling import scaling, submit, two_seconds
 
@@ -75,3 +76,46 @@ async def test_a_release_down_to_a_size_may_be_repeated(api: Api) -> None:
     assert first == second and len(first["items"]) == 2
     refused = await api("POST", "/v1/workers/release", {**asked, "count": 1})
     assert refused.status == 422
+
+
+GPU = {"pool": "gpu"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [(("a",), ("a", "b")), (("a", "b"), ("b",)), (("a",), ("b",))]
+)
+async def test_a_label_stays_one_pool_when_a_release_changes_its_queues(
+    api: Api, before: tuple[str, ...], after: tuple[str, ...]
+) -> None:
+    old = await api.worker(slots=4, queues=before, labels=GPU)
+    new = await api.worker(slots=4, queues=after, labels=GPU)
+    found = (await scaling(api, "pool=gpu"))["gpu"]
+    assert (found["workers"], found["queues"]) == (2, ["a", "b"])
+    forecast = await api("GET", "/v1/forecast?pool=gpu%3D4")
+    assert forecast.status == 200, forecast.json
+    released = await api("POST", "/v1/workers/release", {"pool": "gpu", "keep": 0})
+    assert len(released.json["items"]) == 2
+    for worker in (old, new):
+        await api("DELETE", f"/v1/workers/w{worker.id}")
+        api.node.clock.advance(120_000)
+        assert (await scaling(api, "pool=gpu"))["gpu"]["queues"] == [*after]
+    await submit(api, 600, queue="b")
+    assert (await scaling(api, "pool=gpu"))["gpu"]["wanted_workers"] == 5
+
+
+async def test_a_queue_that_a_release_has_dropped_asks_for_no_workers_of_its_pool(api: Api) -> None:
+    old = await api.worker(queues=("a", "b"), labels=GPU)
+    await api.worker(queues=("b",), labels=GPU)
+    await api("DELETE", f"/v1/workers/w{old.id}")
+    await submit(api, 600, queue="a")
+    found = await scaling(api)
+    assert {name: each["wanted_workers"] for name, each in found.items()} == {"a": 2, "gpu": 0}
+
+
+async def test_the_old_name_of_a_pool_without_a_label_says_where_the_jobs_wait(api: Api) -> None:
+    old = await api.worker(queues=("a",))
+    await api.worker(queues=("a", "b"))
+    await api("DELETE", f"/v1/workers/w{old.id}")
+    await submit(api, 600, queue="a")
+    why = (await scaling(api, "pool=a"))["a"]["why"]
+    assert "jobs wait in pool a,b" in why and "--label pool=NAME" in why
