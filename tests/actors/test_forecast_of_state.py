@@ -19,13 +19,14 @@ from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
 from cluster.machine.commands import (
     JobGroup,
     PutSchedule,
+    RegisterWorker,
     SubmitJobs,
 )
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.breakers import SetBreaker
 from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.model import JobSpec
+from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
@@ -146,12 +147,16 @@ def test_a_burst_comes_at_its_time_and_only_once() -> None:
 
 
 def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> None:
+    worker = RegisterWorker(WorkerSpec("n", 1, ("mail",), ("new",)))
     later = JobGroup(JobSpec("new", "mail"), [b"1"], run_at_ms=NOW_MS + 8 * HOUR_MS)
-    (mail,) = told(state_of(jobs("mail", 3_600), SubmitJobs([later]))).queues
+    (mail,) = told(state_of(worker, jobs("mail", 3_600), SubmitJobs([later]))).queues
     assert mail.unknown == []
     now = JobGroup(JobSpec("new", "mail"), [b"1"])
-    (mail,) = told(state_of(jobs("mail", 3_600), SubmitJobs([now]))).queues
-    assert "no job of new has ended yet" in mail.unknown[0]
+    (mail,) = told(state_of(worker, jobs("mail", 3_600), SubmitJobs([now]))).queues
+    assert "the run time of new is not known yet" in mail.unknown[0]
+    for cannot_start in ([], [worker, SetControl("task", "new", paused=True)]):
+        (mail,) = told(state_of(*cannot_start, jobs("mail", 3_600), SubmitJobs([now]))).queues
+        assert mail.unknown == []
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,9 @@ from cluster.actors.forecast.sight import Sight
 
 COMING = "less than a day is known, so nobody knows how many jobs will come"
 WORKERS = "the last two days had different workers, so nobody knows how many will be there"
+NO_RUN_TIME = (
+    "the run time of {task} is not known yet: a job is counted about half a minute after it ends"
+)
 NAMED_MAX = 3  # tasks with few runs, in one answer
 
 
@@ -25,8 +28,7 @@ class Doubts:
         if any(sight.unknown.values()):
             unknown = {(queue, task) for queue, tasks in sight.unknown.items() for task in tasks}
             for queue, task, due_ms in _due(sight, unknown):
-                text = f"no job of {task} has ended yet: nobody knows how long they run"
-                self._add(queue, text, due_ms)
+                self._add(queue, NO_RUN_TIME.format(task=task), due_ms)
         self._runs = sight.few
         self._few_ms: dict[str, dict[str, float]] = {}
         for queue, task, due_ms in _due(sight, sight.few) if sight.few else ():
@@ -63,7 +65,8 @@ class Doubts:
 
 
 def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str, str, float]]:
-    """Queue and task of such jobs, and when they are due."""
+    """Queue and task of such jobs, and when they are due. A waiting job that cannot start, because
+    it is paused or no worker takes it, is left out because it holds no slot."""
     outlook = sight.outlook
     lanes = {
         number: (kind.queue, kind.task)
@@ -71,8 +74,9 @@ def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str
         if (kind.queue, kind.task) in wanted
     }
     due = [(each.kind, each.due_ms) for each in outlook.lots]
-    due += [(each.kind, 0.0) for each in outlook.running]
     due += [(kind, part.due_ms) for part in outlook.parts for kind, _ in part.lots]
+    due = [(number, due_ms) for number, due_ms in due if not outlook.kinds[number].gate]
+    due += [(each.kind, 0.0) for each in outlook.running]
     for number, due_ms in due:
         if number in lanes:
             yield *lanes[number], due_ms

@@ -39,6 +39,7 @@ async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             await client.submit("other", queue="mail")
             await client.schedules.create("send", id="night", queue="mail", every=7_200)
             found = await client.forecasts.get(4, workers=5, without=["task:other"])
+            misspelt = await client.forecasts.get(4, workers=5)
             held = await client.forecasts.get(4, without=["schedule:night"])
         await app.close()
     (run,), (pool,) = found.runs, found.pools
@@ -49,8 +50,9 @@ async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
     assert not held.runs
     (queue,) = held.queues
     assert (queue.waiting_jobs, queue.held_by, queue.empty_at) == (1, "no_worker", None)
-    assert "no job of other has ended yet" in queue.unsure[0]
-    assert lines(held)[0].startswith("queue mail: nobody can know when it is empty, 1 wait now")
+    assert not any("other" in text for text in queue.unsure)
+    assert "nobody can know" not in lines(held)[0]
+    assert lines(misspelt)[0] == lines(found)[0]  # a job that no worker takes holds no slot
 
 
 def test_a_run_has_a_likely_end_and_one_for_nine_of_ten_cases() -> None:
