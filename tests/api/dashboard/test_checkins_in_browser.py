@@ -18,3 +18,17 @@ async def test_a_check_in_is_seen_with_its_state() -> None:
         await at.open("#schedules")
         await at.sees("30 2 * * * (Europe/Berlin)")
         await at.sees("every 2 h")
+
+
+async def test_the_next_runs_of_a_schedule_name_the_zone_they_are_shown_in() -> None:
+    async with (
+        local_node() as url,
+        Client(url) as client,
+        browsing(url, timezone_id="UTC") as at,
+    ):
+        await client.schedules.create(
+            "work", id="night", schedule="0 3 * * *", timezone="Asia/Tokyo"
+        )
+        await at.open("#schedules?schedule=night")
+        await at.sees("(Asia/Tokyo)")
+        await at.sees("18:00 UTC")

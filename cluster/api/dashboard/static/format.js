@@ -3,10 +3,13 @@ import { now } from "./api.js";
 
 const whole = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en-US", { notation: "compact", maximumFractionDigits: 1 });
-const exact = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+const exact = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hour12: false });
 const second = new Intl.DateTimeFormat(undefined, {
   hour: "2-digit", minute: "2-digit", second: "2-digit", hour12: false,
+});
+const zonedClock = new Intl.DateTimeFormat(undefined, {
+  hour: "2-digit", minute: "2-digit", hourCycle: "h23", timeZoneName: "short",
 });
 const day = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short" });
 
@@ -44,7 +47,8 @@ export const pointTime = (time) =>
   new Date(time).toDateString() === new Date(now()).toDateString() ? second.format(new Date(time)) : dayTime(time);
 /** Times of the API within a sentence, as people read them. */
 export const readable = (text) => text?.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, pointTime);
-export const dayTime = (time) => `${day.format(new Date(time))} ${clock.format(new Date(time))}`;
+/** Names the browser's time zone, because a schedule shown next to it may use another one. */
+export const dayTime = (time) => `${day.format(new Date(time))} ${zonedClock.format(new Date(time))}`;
 /** A value in a line; lists have a text in place of what is long. */
 export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : JSON.stringify(value));
 export const pretty = (value) => JSON.stringify(value, null, 2);
