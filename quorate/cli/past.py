@@ -34,9 +34,7 @@ def add_bisect(parser: argparse.ArgumentParser) -> None:
 
 def add_incident(verbs: Commands) -> None:
     """Declares the commands."""
-    text = (
-        "what happened in some minutes as a file, which fails as a test while the trouble is there"
-    )
+    text = "record some minutes of the log in a file that `incident run` replays as a test"
     export = leaf(verbs, "export", run_export, text, HEEDED)
     export.add_argument(
         "file", nargs="?", help="the new file, e.g. mail.incident (named by the time)"
@@ -46,7 +44,11 @@ def add_incident(verbs: Commands) -> None:
         "leave payloads, keys, messages and people as they are; else other characters stand there"
     )
     option(export, "--open", scope="incident", action="store_true", help=text)
-    again = leaf(verbs, "run", run_incident, "exit code 1 while its trouble is there", ("--json",))
+    text = (
+        "replay a recording with the installed release; exit code 1 if its problem occurs. "
+        "Fixing the cluster does not change the result"
+    )
+    again = leaf(verbs, "run", run_incident, text, ("--json",))
     again.add_argument("file")
 
 
@@ -87,7 +89,14 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_incident(args: argparse.Namespace) -> int:
     """quorate incident run"""
-    return offline(args, PAST, show_bisect, "run", args.file)
+    return offline(args, PAST, show_replay, "run", args.file)
+
+
+def show_replay(told: dict[str, Any]) -> None:
+    """Prints the result of replaying an incident file."""
+    show_bisect(told)
+    if told["found"]:
+        print("\nThis is a replay of a recording. It does not show the cluster's current state.")
 
 
 def _show_export(told: dict[str, Any]) -> None:
@@ -97,7 +106,10 @@ def _show_export(told: dict[str, Any]) -> None:
     if not told["shows_it"]:
         print(f"{told['until']} is never so in it: give another --from and --to")
     else:
-        print(f"`quorate incident run` fails on it while {told['until']}")
+        print(
+            f"`quorate incident run` fails on this recording because {told['until']} in it. "
+            "Fixing the cluster does not change that; only a fix in Quorate can."
+        )
 
 
 def _look(args: argparse.Namespace, show: Callable[[Any], None], *words: str) -> int:

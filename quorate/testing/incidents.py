@@ -8,13 +8,14 @@ import os
 import subprocess
 from contextlib import redirect_stdout
 
-from ..cli.past import show_bisect
+from ..cli.past import show_replay
 from ..launch import command_of
 
 
 def check_incident(file: str | os.PathLike[str]) -> None:
-    """Applies the log of an incident once more, as the installed release does it. AssertionError
-    while its trouble is there, ValueError if the file is none.
+    """Replays a recorded incident with the installed release. Raises AssertionError if the
+    recorded problem occurs, and ValueError if the file is not an incident. No cluster is contacted,
+    so fixing the cluster does not change the result.
 
     def test_mail_is_sent() -> None:
         check_incident("mail.incident")
@@ -25,5 +26,5 @@ def check_incident(file: str | os.PathLike[str]) -> None:
         raise ValueError(done.stderr.strip())
     if done.returncode:
         with redirect_stdout(io.StringIO()) as told:
-            show_bisect(json.loads(done.stdout))
+            show_replay(json.loads(done.stdout))
         raise AssertionError(f"the trouble is still there:\n{told.getvalue()}")
