@@ -59,8 +59,9 @@ COMMON: dict[str, dict[str, Any]] = {
         "QUORATE_KEY [QUORATE_KEY_FILE]"
     },
     "--json": {
-        "action": "store_true",
-        "help": "JSON lines; the default when stdout is no terminal [QUORATE_JSON]",
+        "action": argparse.BooleanOptionalAction,
+        "help": "print JSON lines, or with --no-json tables and text; without either, JSON is "
+        "printed when stdout is not a terminal [QUORATE_JSON=1 or 0]",
     },
     "--consistency": {
         "choices": LEVELS,
@@ -148,11 +149,11 @@ def option(
         action.type = partial(_switch, name)  # argparse converts only the default of such a flag
 
 
-def switch_variable(name: str) -> bool:
-    """Whether a variable is set to yes. UsageError for what is neither yes nor no."""
+def switch_variable(name: str) -> bool | None:
+    """Whether a variable says yes or no; None if it is not set. UsageError for any other value."""
     value = bare(os.environ.get(name, ""))
     try:
-        return bool(value) and parse_switch(value)
+        return parse_switch(value) if value else None
     except ValueError as error:
         raise UsageError(f"{name}: {error}") from None
 

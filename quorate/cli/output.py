@@ -21,12 +21,11 @@ WHOLE = ("why",)  # the end of such a sentence is what people look for
 
 
 def wants_json(args: argparse.Namespace) -> bool:
-    """True for --json, QUORATE_JSON, or a stdout that is no terminal."""
-    if getattr(args, "json", False):
-        return True
-    if switch_variable("QUORATE_JSON"):
-        return True
-    return not sys.stdout.isatty()
+    """--json or --no-json decides, then QUORATE_JSON. Without them, only a terminal gets text."""
+    chosen: bool | None = getattr(args, "json", None)
+    if chosen is None:
+        chosen = switch_variable("QUORATE_JSON")
+    return not sys.stdout.isatty() if chosen is None else chosen
 
 
 def print_json(value: Any) -> None:

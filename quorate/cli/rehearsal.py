@@ -74,6 +74,8 @@ def _hand_over(args: argparse.Namespace) -> int:
     }
     words = [f"{flag}={value}" for flag, value in said.items() if value]
     words += ["--json"] if wants_json(args) else []
+    # An older release has no --no-json, so the choice is passed in the environment.
+    environ = {**environ, "QUORATE_JSON": str(int(wants_json(args)))}
     with subprocess.Popen([*program, "rehearse", *words], env=os.environ | environ) as other:
         try:
             return other.wait()

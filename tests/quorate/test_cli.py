@@ -403,3 +403,30 @@ def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(comm
     with pytest.raises(SystemExit):
         parser.parse_args([*words, "--help"])
     assert "--retry-seconds" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("variable", "argv", "is_json"),
+    [
+        ("", "jobs list", True),
+        ("0", "jobs list", False),
+        ("off", "jobs list", False),
+        ("", "jobs list --no-json", False),
+        ("1", "--no-json jobs list", False),
+        ("0", "jobs list --json", True),
+        ("", "--json jobs list --no-json", False),
+    ],
+)
+async def test_a_pipe_can_get_a_table(
+    fake: FakeCluster,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    variable: str,
+    argv: str,
+    is_json: bool,
+) -> None:
+    await typed(capsys, fake.urls, "submit", "simulate")
+    monkeypatch.setenv("QUORATE_JSON", variable)
+    listed = await typed(capsys, fake.urls, *argv.split())
+    assert listed.code == 0 and "simulate" in listed.out
+    assert listed.out.startswith("{") == is_json
