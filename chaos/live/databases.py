@@ -198,6 +198,34 @@ class PostgreSQL(DatabaseServer):
         )  # fmt: skip
 
 
+class PgBouncer(PostgreSQL):
+    """A pooler in transaction mode in front of a PostgreSQL server, with all of its databases."""
+
+    program, folders = "pgbouncer", "usr/sbin"
+    POOL_SIZE = 3
+
+    def __init__(self, server: DatabaseServer) -> None:
+        super().__init__()
+        self._settings = self.folder / "pgbouncer.ini"
+        users = self.folder / "users"
+        users.write_text(f'"{self.user}" ""\n')
+        self._settings.write_text(
+            f"[databases]\n* = host=127.0.0.1 port={server.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\n"
+            f"unix_socket_dir =\nauth_type = trust\nauth_file = {users}\n"
+            f"pool_mode = transaction\ndefault_pool_size = {self.POOL_SIZE}\n"
+            "server_round_robin = 1\n"
+        )
+        for path in (users, self._settings):
+            path.chmod(0o644)
+
+    def _creation(self) -> list[str]:
+        return [str(self.found(self.program)), "--version"]  # it stores nothing
+
+    def _command(self) -> list[str]:
+        return [str(self.found(self.program)), str(self._settings)]
+
+
 class MariaDB(DatabaseServer):
     program, folders, driver = "mariadbd", "usr/sbin", "pymysql"
     scheme, user, account = "mysql", "root", "mysql"

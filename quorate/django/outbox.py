@@ -8,7 +8,8 @@ import msgspec
 from django.db import connections
 from msgspec import Struct
 
-from ..outbox.databases import Database, of_mysql, of_postgresql, of_sqlite
+from ..outbox.addresses import CONNECT_SECONDS
+from ..outbox.databases import Database, mysql_timeouts, of_mysql, of_postgresql, of_sqlite
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .calls import Call, as_called, find_task
 from .results import result
@@ -32,9 +33,18 @@ def database_of(alias: str) -> Database:
 
     def connect() -> Any:
         ours = connections.create_connection(alias)
+        # The relay keeps its connection for ever, so it must not take one from the project's pool.
+        options = {**ours.settings_dict["OPTIONS"]}
+        options.pop("pool", None)
+        if dialect is POSTGRESQL:
+            options.setdefault("connect_timeout", CONNECT_SECONDS)
+        elif dialect is MYSQL:
+            options.update(mysql_timeouts())
+        ours.settings_dict = {**ours.settings_dict, "OPTIONS": options}
         return prepared(ours.get_new_connection(ours.get_connection_params()))
 
-    return Database(dialect, connect, alias)
+    role = connections[alias].settings_dict["OPTIONS"].get("assume_role")
+    return Database(dialect, connect, alias, role or "")
 
 
 class Written(Struct):
@@ -64,7 +74,7 @@ def written_result(alias: str, result_id: str, backend: str) -> Any:
     if task is None or call.backend != backend:
         return None
     known = {}
-    if batch == REFUSED:
+    if batch.startswith(REFUSED):
         told = TaskError(exception_class_path="quorate.errors.ValidationError", traceback=error)
         known = {"status": TaskResultStatus.FAILED, "errors": [told]}
     task = as_called(task, call, written.queue, backend)

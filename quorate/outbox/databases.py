@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
+from math import ceil
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, quote, unquote, urlsplit
+from urllib.parse import quote, unquote
 
 from ..application import django_connections
 from ..errors import QuorateError
 from ..texts.masking import masked
+from . import connection as limits
+from .addresses import CONNECT_SECONDS, mysql_options, postgresql_url
 from .table import MYSQL, POSTGRESQL, SQLITE, Dialect
 
-CONNECT_SECONDS = 5
 KINDS = {
     "postgresql": POSTGRESQL,
     "postgres": POSTGRESQL,
@@ -26,11 +29,13 @@ EXAMPLES = "postgresql://host/shop, mysql://host/shop or sqlite:///shop.db"
 
 class Database(NamedTuple):
     """`connect` gives a connection that commits each statement, unless a transaction is begun. It
-    belongs to the thread that asks. `shown` has no password in it."""
+    belongs to the thread that asks. `shown` has no password in it. `role` is the PostgreSQL role
+    that each transaction assumes, if any."""
 
     dialect: Dialect
     connect: Callable[[], Any]
     shown: str
+    role: str = ""
 
 
 def database_at(address: str, *, creates: bool = False) -> Database:
@@ -77,12 +82,8 @@ def of_sqlite(connection: Any) -> Any:
 
 
 def of_postgresql(connection: Any) -> Any:
+    """Sets nothing in the server's session, which a pooler may share with the application."""
     connection.autocommit = True
-    cursor = connection.cursor()
-    cursor.execute("SET default_transaction_isolation = 'read committed'")
-    cursor.execute("SHOW synchronous_commit")
-    if cursor.fetchone()[0] == "off":
-        cursor.execute("SET synchronous_commit = on")
     return connection
 
 
@@ -92,6 +93,12 @@ def of_mysql(connection: Any) -> Any:
     cursor.execute("SET SESSION time_zone = '+00:00'")
     cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
     return connection
+
+
+def mysql_timeouts() -> dict[str, int]:
+    """Arguments of `connect` with which both MySQL drivers give up on a silent server."""
+    seconds = ceil(limits.SILENCE_SECONDS)
+    return {"connect_timeout": CONNECT_SECONDS, "read_timeout": seconds, "write_timeout": seconds}
 
 
 def _driver(extra: str, *names: str) -> str:
@@ -105,31 +112,47 @@ def _driver(extra: str, *names: str) -> str:
 
 def _postgresql(rest: str) -> Callable[[], Any]:
     driver = _driver("postgresql", "psycopg", "psycopg2")
-    address = f"postgresql://{rest}"
+    address = postgresql_url(rest)
+    _check_postgresql(address, driver)
 
     def connect() -> Any:
-        return of_postgresql(
-            import_module(driver).connect(address, connect_timeout=CONNECT_SECONDS)
-        )
+        return of_postgresql(import_module(driver).connect(address))
 
     return connect
 
 
+def _check_postgresql(address: str, driver: str) -> None:
+    """A relay would retry a malformed address for ever, so this raises ValueError at the start."""
+    try:
+        if driver == "psycopg":
+            import_module("psycopg.conninfo").conninfo_to_dict(address)
+        else:
+            import_module("psycopg2.extensions").parse_dsn(address)
+    except import_module(driver).Error as error:
+        # Other messages of libpq may quote the password.
+        if unknown := re.search(r'invalid URI query parameter: "([\w.-]+)"', str(error)):
+            raise ValueError(
+                f"PostgreSQL drivers do not know the address parameter {unknown[1]!r}: correct or "
+                "remove it"
+            ) from None
+        raise ValueError(
+            "the PostgreSQL address is malformed: write postgresql://user:password@host/shop, and "
+            "percent-encode special characters"
+        ) from None
+
+
 def _mysql(rest: str) -> Callable[[], Any]:
     driver = _driver("mysql", "pymysql", "MySQLdb")
-    parts = urlsplit(f"mysql://{rest}")
-    options: dict[str, Any] = {
-        "host": parts.hostname or "localhost",
-        "port": parts.port or 3306,
-        "user": unquote(parts.username or ""),
-        "password": unquote(parts.password or ""),
-        "database": unquote(parts.path.lstrip("/")),
-        "charset": "utf8mb4",
-        "connect_timeout": CONNECT_SECONDS,
-        **dict(parse_qsl(parts.query)),
-    }
+    options, requires_tls = mysql_options(rest, driver)
 
     def connect() -> Any:
-        return of_mysql(import_module(driver).connect(**options))
+        connection = import_module(driver).connect(**{**mysql_timeouts(), **options})
+        if requires_tls:  # older drivers go on without it when the server offers none
+            cursor = connection.cursor()
+            cursor.execute("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
+            if not any(cipher for _, cipher in cursor.fetchall()):
+                connection.close()
+                raise QuorateError("the address requires TLS, but the server does not offer it")
+        return of_mysql(connection)
 
     return connect

@@ -15,11 +15,15 @@ from ..errors import Conflict, PayloadTooLarge, QuorateError, ValidationError, e
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Transport
 from ..wire.many_jobs import BatchAnswer
 from .claims import Claim, Outcome, Row, logger
+from .lanes import route_of
 from .writing import as_written
 
 NUMBER_HEADER = "X-Quorate-Key-Number"
 SETTLED = "idempotency_mismatch"  # the cluster has later batches of the same relay
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
+FORBIDDEN = 403
+MAY_BE_THE_JOBS = (FORBIDDEN, 429, 500)  # statuses after which a batch of other jobs may succeed
+UNREADABLE = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 SMALLER = "keep the data in a table of this database, and submit its key"
 NEAR_SECONDS = 60  # by which clocks may differ
 TIMES = ('"delay_seconds"', '"run_at"')
@@ -30,14 +34,46 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 async def hand_over(transport: Transport, claim: Claim) -> Outcome:
-    """Raises QuorateError for what waiting may help against."""
+    """Raises QuorateError if the same batch has to be sent again later."""
+    began_at = time.monotonic()
     try:
         answer, is_whole = await _submit(transport, claim.batch, claim.rows)
-    except (ValidationError, Conflict, PayloadTooLarge) as error:
+    except QuorateError as error:
         if error.code == SETTLED:
-            return Outcome(claim.batch)
-        return await _part(transport, claim, error)
+            return Outcome(claim)
+        is_invalid = isinstance(error, ValidationError | Conflict | PayloadTooLarge)
+        if not is_invalid and error.code not in NO_ROOM and error.status not in MAY_BE_THE_JOBS:
+            raise
+        seconds = time.monotonic() - began_at
+        # An earlier attempt may have been accepted, or may still be on its way. An empty batch
+        # under the same key either returns that attempt's answer or uses the key up. Only then may
+        # the rows go into another batch.
+        try:
+            answer, is_whole = await _submit(transport, claim.batch, ())
+        except QuorateError:
+            raise error from None  # which says more about what is wrong
+        if not answer.ids:
+            return _after_refusal(claim, error, is_invalid)._replace(
+                is_whole=is_whole, seconds=seconds
+            )
     return _outcome_of(claim, answer)._replace(is_whole=is_whole)
+
+
+def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
+    """The cluster, or a proxy before it, has refused the batch as a whole."""
+    first, ids = claim.rows[0], [row.id for row in claim.rows]
+    is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
+    if len(ids) == 1 and (is_invalid or is_forbidden):
+        return Outcome(claim, {first.id: str(error)})
+    if is_invalid:
+        return Outcome(claim, {}, ids, is_parted=True)
+    return Outcome(claim, {}, ids, no_room=str(error))
+
+
+def _forbids_queue(detail: str, row: Row) -> bool:
+    """Whether the relay's API key is limited to other queues. Such a job is not refused, because
+    another relay may have a key for its queue."""
+    return detail.startswith(f"this key is not for queue {route_of(row.job).queue!r}")
 
 
 async def _submit(
@@ -66,7 +102,7 @@ def _outcome_of(claim: Claim, answer: BatchAnswer) -> Outcome:
         raise QuorateError(f"the node answered {len(answer.ids)} ids for {len(claim.rows)} jobs")
     refused: dict[int, str] = {}
     for item in answer.errors:
-        if item.code not in NO_ROOM:
+        if item.code not in NO_ROOM and not _forbids_queue(item.detail, claim.rows[item.index]):
             place = (item.pointer or "").removeprefix(f"/{item.index}") or None
             detail = item.detail
             if item.code == PayloadTooLarge.code:
@@ -78,31 +114,20 @@ def _outcome_of(claim: Claim, answer: BatchAnswer) -> Outcome:
         for row, job_id in zip(claim.rows, answer.ids, strict=True)
         if job_id is None and row.id not in refused
     ]
-    return Outcome(claim.batch, refused, again)
-
-
-async def _part(transport: Transport, claim: Claim, error: QuorateError) -> Outcome:
-    """Refused as a whole, perhaps by a proxy, while an earlier try may have been accepted. Without
-    a job the key is used up, and the answer tells that."""
-    answer, _ = await _submit(transport, claim.batch, ())
-    if answer.ids:
-        return Outcome(claim.batch)
-    if len(claim.rows) == 1:
-        return Outcome(claim.batch, {claim.rows[0].id: str(error)})
-    return Outcome(claim.batch, {}, [row.id for row in claim.rows], is_parted=True)
+    return Outcome(claim, refused, again)
 
 
 def text_now(row: Row) -> str:
     """What a job says of time was said when it was written."""
     try:
         _one_of(row.job)
-    except msgspec.MsgspecError:  # somebody has changed it; as two values it would be two jobs
+    except UNREADABLE:  # somebody has changed it; as two values it would be two jobs
         return "null"
     if not any(name in row.job for name in TIMES):
         return row.job
     try:
         return _timed(row)
-    except msgspec.MsgspecError:  # the cluster says what is wrong with it
+    except UNREADABLE:  # the cluster says what is wrong with it
         return row.job
 
 

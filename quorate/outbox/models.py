@@ -6,6 +6,7 @@ Alembic drops what stands in the database and not among the models, with the job
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakSet
 
 from sqlalchemy import (
     TIMESTAMP,
@@ -27,6 +28,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from .table import MYSQL, POSTGRESQL, SQLITE, TABLE
 
 _NOW = {"postgresql": POSTGRESQL.now, "sqlite": f"({SQLITE.now})"}
+declared_tables: WeakSet[Table] = WeakSet()
 
 
 class _Now(FunctionElement[Any]):
@@ -48,7 +50,7 @@ def outbox_table(metadata: MetaData) -> Table:
     moment = moment.with_variant(Text(), "sqlite")
     name = String(60, collation="C").with_variant(Text(), "sqlite")
     ascii_name = mysql.VARCHAR(60, charset="ascii", collation="ascii_bin")
-    return Table(
+    table = Table(
         TABLE,
         metadata,
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), Identity(), primary_key=True),
@@ -70,3 +72,5 @@ def outbox_table(metadata: MetaData) -> Table:
         mariadb_engine="InnoDB",
         mariadb_charset="utf8mb4",
     )
+    declared_tables.add(table)
+    return table

@@ -19,8 +19,10 @@ from ..executors.job_threads import JobThreads
 from ..sync import LoopThread
 from . import waking
 from .claims import Claim, Claims, Outcome, logger
+from .connection import Locked
 from .databases import database_at
 from .handing_over import hand_over
+from .lanes import route_of
 
 if TYPE_CHECKING:
     from ..app import Scheduler
@@ -34,6 +36,7 @@ TOLD_EVERY_SECONDS = 60.0
 OLD_SECONDS = 10.0
 RETRY_SECONDS = 2.0  # of one call: the relay itself goes on for ever
 LAST_SECONDS = 3.0  # for the batch under way when the relay is stopped
+CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
 TROUBLE_PAUSE_MIN_SECONDS, TROUBLE_PAUSE_MAX_SECONDS = 0.1, 5.0
 
 
@@ -65,7 +68,9 @@ class Relay:
         self._task: asyncio.Task[None] | None = None
         self._thread: LoopThread | None = None
         self._name, self._count = uuid4().hex, 0
-        self._told_at = 0.0
+        self._told_at = self._look_at = 0.0
+        self._unsettled = ""  # a batch that this relay may have claimed, and has no outcome for
+        self._full: dict[str, str] = {}  # the queues that were reported as waiting, by their lanes
 
     def __repr__(self) -> str:
         return f"<Relay of {self._database.shown}>"
@@ -90,9 +95,18 @@ class Relay:
         finally:
             self._limit = None
             waking.leave(self)
-            await _in(threads, self._claims.close)
+            closed = threads.run(self._close)
             threads.close()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(closed, CLOSE_SECONDS)
             await client.close()
+
+    def _close(self) -> None:
+        """Later jobs of the same keys wait for an unsettled batch, so it is passed on at once."""
+        if self._unsettled and self._is_stopped.is_set():
+            with suppress(Exception):  # then the claim expires by itself
+                self._claims.abandon(self._unsettled)
+        self._claims.close()
 
     def stop(self) -> None:
         """`run` returns once the last batch is booked, or after a few seconds: then another relay
@@ -138,25 +152,23 @@ class Relay:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
         rows_max, trouble = 1, Trouble(self)  # until the cluster is known to take batches whole
-        busy_at, looked_at = loop.time(), loop.time() - LOOK_EVERY_SECONDS
+        busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: Claim | None = None
-            is_late = loop.time() - looked_at >= LOOK_EVERY_SECONDS
+            is_late = loop.time() >= self._look_at or bool(self._unsettled)
             try:
                 if outcome is not None and (is_late or self._is_stopped.is_set()):
                     await call(self._claims.book, outcome)
                     outcome = None
                     continue
                 if is_late:
-                    claim = await call(self._claims.take_over)
-                if is_late and claim is None:  # else there may be more of them
-                    looked_at = loop.time()
-                    await self._tell_backlog(call)
+                    claim = await self._take_over(call)
                 if claim is None:
                     self._count += 1
-                    name = f"{self._name}.{self._count}"
-                    claim = await call(self._claims.turn, outcome, name, rows_max)
+                    self._unsettled = f"{self._name}.{self._count}"
+                    claim = await call(self._claims.turn, outcome, self._unsettled, rows_max)
                     outcome = None
+                self._unsettled = "" if claim is None else claim.batch
                 trouble.is_over()
             except Exception as error:  # whatever a driver raises
                 if self._is_stopped.is_set():
@@ -164,18 +176,39 @@ class Relay:
                 # A claim may have been committed that this relay does not know of. Whoever takes it
                 # over must not find a later one of the same name in the cluster.
                 self._name, self._count = uuid4().hex, 0
+                if isinstance(error, Locked):
+                    # The lock may never be released. The batch is taken over when it is.
+                    outcome, self._unsettled = None, ""
                 await self._pause(trouble.of("the database", error))
                 continue
             if claim is None:
-                if await self._rest((loop.time() - busy_at) * QUIET_SHARE):
+                self._tell_drained()
+                if self._claims.has_moved or await self._rest(
+                    (loop.time() - busy_at) * QUIET_SHARE
+                ):
                     busy_at = loop.time()
                 continue
             outcome = await self._hand_over(client, claim, trouble)
+            self._unsettled = ""
             if outcome.is_parted:
                 rows_max = len(claim.rows) // 2
             else:  # of a part that is taken while its answer is lost, nobody could tell which it is
                 rows_max = min(rows_max * 2, self.rows_max) if outcome.is_whole else 1
             busy_at = loop.time()
+
+    async def _take_over(self, call: Callable[..., Any]) -> Claim | None:
+        """Looks for a batch that a relay has left behind. After an error, that may be this one."""
+        if self._unsettled:
+            await call(self._claims.abandon, self._unsettled)
+            self._unsettled = ""
+        # Set first, so that new rows get their turn even if taking over keeps failing.
+        self._look_at = asyncio.get_running_loop().time() + LOOK_EVERY_SECONDS
+        claim: Claim | None = await call(self._claims.take_over)
+        if claim is None:
+            await self._tell_backlog(call)
+        else:
+            self._look_at = 0.0  # there may be more of them
+        return claim
 
     async def _hand_over(self, client: Client, claim: Claim, trouble: Trouble) -> Outcome:
         """Until the cluster has answered."""
@@ -189,7 +222,17 @@ class Relay:
             for row_id, reason in outcome.refused.items():
                 told = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(told, self, row_id, reason)
+            if outcome.no_room and len(claim.rows) == 1:
+                route = route_of(claim.rows[0].job)
+                if route.lane not in self._full:
+                    self._full[route.lane] = route.queue
+                    told = "%r: jobs for queue %r wait in the outbox: %s"
+                    logger.warning(told, self, route.queue, outcome.no_room)
             return outcome
+
+    def _tell_drained(self) -> None:
+        for lane in [each for each in self._full if not self._claims.is_waiting(each)]:
+            logger.warning("%r: jobs for queue %r no longer wait", self, self._full.pop(lane))
 
     async def _tell_backlog(self, call: Callable[..., Any]) -> None:
         now = asyncio.get_running_loop().time()

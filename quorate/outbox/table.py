@@ -1,7 +1,7 @@
 """The table `quorate_outbox`: how it is made, and how each kind of database speaks of it.
 
-A row is a job that was written in a transaction of the user's. `batch` is '' while it waits, the
-name of the batch with which a relay has claimed it, or `REFUSED`.
+A row is a job that was written in a transaction of the application. `lanes` lists the states that
+the column `batch` can hold.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Dialect(Struct, frozen=True):
 POSTGRESQL = Dialect(
     "postgresql",
     "%s",
-    "BEGIN",
+    "BEGIN ISOLATION LEVEL READ COMMITTED",
     "clock_timestamp()",
     "extract(epoch FROM clock_timestamp() - {})::float8",
 )
@@ -112,22 +112,18 @@ def table_sql(dialect: str) -> str:
 
 
 def create_table(database: Database) -> bool:
-    """Whether it was not there before. Raises DatabaseError."""
-    try:
-        with closing(database.connect()) as connection:
-            cursor = connection.cursor()
-            try:
-                cursor.execute(f"SELECT 1 FROM {TABLE} LIMIT 1")
-                cursor.fetchall()
-                return False
-            except Exception as error:  # each driver has classes of its own
-                if not lacks_table(error):
-                    raise
-            for statement in filter(str.strip, table_sql(database.dialect.name).split(";")):
-                cursor.execute(statement)
+    """Returns whether the table is new. Raises DatabaseError."""
+    from .connection import Connection
+
+    with closing(Connection(database)) as connection:
+        try:
+            connection.ask(f"SELECT 1 FROM {TABLE} LIMIT 1")
+        except OutboxMissing:
+            with connection.transaction():
+                for statement in filter(str.strip, table_sql(database.dialect.name).split(";")):
+                    connection.do(statement)
             return True
-    except Exception as error:
-        raise told(error) from error
+        return False
 
 
 class DatabaseError(QuorateError):

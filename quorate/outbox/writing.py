@@ -160,7 +160,9 @@ def _escaped(found: re.Match[str]) -> str:
 
 def _execute(connection: Any, driver: str, statement: str, values: Parameters) -> None:
     if driver == "sqlalchemy":
-        connection.execute(*_named(statement, values))
+        from .sessions import executor_of
+
+        executor_of(connection).execute(*_named(statement, values))
         return
     cursor = connection.cursor()
     try:
@@ -171,7 +173,9 @@ def _execute(connection: Any, driver: str, statement: str, values: Parameters) -
 
 async def _execute_async(connection: Any, driver: str, statement: str, values: Parameters) -> None:
     if driver == "sqlalchemy":
-        await connection.execute(*_named(statement, values))
+        # An async_scoped_session has no `run_sync`, and returns its session when it is called.
+        target = connection if hasattr(connection, "run_sync") else connection()
+        await target.run_sync(_execute, driver, statement, values)
     elif driver == "asyncpg":
         await connection.execute(statement, *values)
     elif driver == "aiomysql":

@@ -330,6 +330,9 @@ class PostgreSQLStore(Store):
         super().__init__(connection)
         connection.execute("SET TimeZone = 'UTC'")
         connection.execute("SET DateStyle = 'ISO'")
+        connection.execute("SET default_transaction_isolation = 'read committed'")
+        if connection.execute("SHOW synchronous_commit").fetchone()[0] == "off":
+            connection.execute("SET synchronous_commit = on")
         self.row_errors = (psycopg.DataError, psycopg.IntegrityError, UnicodeError)
         self.conflicts = (
             psycopg.errors.DuplicateTable, psycopg.errors.SerializationFailure,

@@ -73,7 +73,7 @@ def watch_steps() -> None:
         count = do(self, statement, *values)
         if count and statement.startswith("DELETE"):
             come_to("deleting")
-        elif count and statement.startswith("UPDATE") and "WHERE id IN" in statement:
+        elif count and statement.startswith("UPDATE") and "error = NULL WHERE id IN" in statement:
             come_to("claiming")
         return count
 
@@ -92,9 +92,9 @@ def deletes_first() -> None:
     claim = Claims._claim
 
     def claim_and_delete(self: Claims, batch: str, *rest: Any) -> Any:
-        rows = claim(self, batch, *rest)
+        claimed = claim(self, batch, *rest)
         self._do(f"DELETE FROM {TABLE} WHERE batch = {self._sql.mark}", batch)
-        return rows
+        return claimed
 
     Claims._claim = claim_and_delete  # type: ignore[method-assign]
 

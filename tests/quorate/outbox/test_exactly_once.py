@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quorate import PayloadTooLarge, Unavailable
-from quorate.outbox import Relay, claims, relay
+from quorate.outbox import Relay, claims, connection, relay
 from quorate.transport import Transport
 
 JOBS = 3
@@ -24,7 +24,7 @@ class Steps:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.left = -1  # until it is killed; below 0: never
-        execute, request = claims.execute_patiently, Transport.request
+        execute, request = connection.execute_patiently, Transport.request
 
         def watched_execute(*asked: Any) -> None:
             self._step()
@@ -39,7 +39,7 @@ class Steps:
             self._step()
             return answer
 
-        patch.setattr(claims, "execute_patiently", watched_execute)
+        patch.setattr(connection, "execute_patiently", watched_execute)
         patch.setattr(Transport, "request", watched_request)
 
     def _step(self) -> None:

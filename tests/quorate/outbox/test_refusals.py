@@ -78,9 +78,9 @@ async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
                 assert len(shop.ask("id")) == 1
                 await first.cancel()
                 await shop.emptied()
+                await until(lambda: "no longer wait" in caplog.text)
         assert await shop.submitted() == [0, 1]
         await shop.app.close()
-    assert [line.split(">")[1] for line in caplog.messages][-1] == " goes on"
     assert len(caplog.messages) == 2
 
 

@@ -1,0 +1,87 @@
+"""Finds the database of the outbox among those of a SQLAlchemy session.
+
+A session chooses a database by the mapped class or table of a statement. The outbox has no mapped
+class, so without help its rows would go to the default bind or to a read replica.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import cache
+from typing import Any
+
+import sqlalchemy
+from sqlalchemy.orm import Session, scoped_session
+
+from .models import declared_tables
+from .table import TABLE
+
+logger = logging.getLogger("quorate.outbox")
+HOW = (
+    "add outbox_table(Base.metadata) to the models of that database, or pass its connection: "
+    'outbox=session.connection(bind_arguments={"mapper": Order})'
+)
+# From this version on, `Session.execute` flushes before any statement.
+FLUSHES_ALWAYS = tuple(map(int, sqlalchemy.__version__.split(".")[:2])) >= (2, 1)
+
+
+def executor_of(given: Any) -> Any:
+    """Returns what executes a statement in the outbox's database, inside the transaction of a
+    blocking connection or session. Raises TypeError if that database cannot be determined."""
+    session: Any = given() if isinstance(given, scoped_session) else given
+    if not isinstance(session, Session):
+        return session
+    # The attribute is private before SQLAlchemy 2.1.
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    is_routing = type(session).get_bind is not Session.get_bind
+    if not binds and not is_routing:
+        return session
+    bind = _declared_bind(binds)
+    if bind is None:
+        bind = _routed_bind(session) if is_routing else _only_bind(session, binds)
+    if FLUSHES_ALWAYS and session.autoflush and not session._flushing:
+        session.flush()
+    return session.connection(bind_arguments={"bind": bind})
+
+
+def _declared_bind(binds: dict[Any, Any]) -> Any:
+    """The bind of the table itself, or else the one bind of the models in its metadata."""
+    found = set()
+    for key, bind in binds.items():
+        if isinstance(key, sqlalchemy.Table) and key.name == TABLE:
+            return bind
+        metadata = getattr(getattr(key, "local_table", key), "metadata", None)
+        if TABLE in getattr(metadata, "tables", ()):
+            found.add(bind)
+    return found.pop() if len(found) == 1 else None
+
+
+def _routed_bind(session: Session) -> Any:
+    """Asks a custom `get_bind` where an INSERT goes. The recipe in SQLAlchemy's manual recognises
+    a write by `_flushing`, and others do by the type of the statement."""
+    declared = list(declared_tables)
+    table = declared[0] if len(declared) == 1 else sqlalchemy.Table(TABLE, sqlalchemy.MetaData())
+    was_flushing, session._flushing = session._flushing, True
+    try:
+        return session.get_bind(mapper=None, clause=sqlalchemy.insert(table))
+    finally:
+        session._flushing = was_flushing
+
+
+def _only_bind(session: Session, binds: dict[Any, Any]) -> Any:
+    engines = {*binds.values(), session.bind} - {None}
+    if len(engines) == 1:
+        return engines.pop()
+    if session.bind is None:
+        raise TypeError(f"this session has several databases, and any may hold the outbox: {HOW}")
+    _warn_of_default_bind()
+    return session.bind
+
+
+@cache
+def _warn_of_default_bind() -> None:
+    logger.warning(
+        "a job was written to the default bind of a session that has several databases. The job "
+        "commits atomically only with data in that database. To choose the database, %s",
+        HOW,
+    )
