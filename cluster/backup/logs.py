@@ -13,7 +13,7 @@ import os
 import re
 import secrets
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import count
@@ -25,7 +25,7 @@ import msgspec
 from cluster.consensus.log.storage import FILES
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
-from cluster.machine.effects import Finished
+from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from quorate.wire.kept_log import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
 
@@ -195,11 +195,11 @@ def last_kept(folder: Path) -> tuple[int, int]:
 
 
 class Replayed(NamedTuple):
-    """The entry at `position` was applied once more; it finished these jobs."""
+    """The entry at `position` was applied once more, with these effects."""
 
     position: int
     epoch: int
-    finished: Sequence[Finished]
+    effects: Effects
 
 
 def check_target(target: Target, index: int, now_ms: int) -> None:
@@ -242,7 +242,7 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
                 f"missing, or another release wrote it; restore to index {index} or earlier"
             )
         index = position
-        yield Replayed(position, batch.epoch, effects.jobs_finished)
+        yield Replayed(position, batch.epoch, effects)
     if target.index > index or target.at_ms:
         wanted = f"index {target.index}" if target.index else "that time"
         raise BackupError(

@@ -11,6 +11,7 @@ FORMAT = 1
 MANIFEST = "manifest.json"
 STATE = "state.snap"
 HISTORY = "history.mp"
+STEPS = "steps.mp"  # of finished durable functions; earlier releases restore without it
 CHECK = re.compile(rb'"check": "[0-9a-f]{64}"')
 NO_CHECK = b'"check": ""'
 

@@ -2,6 +2,7 @@
 
 Nodes give each other the same chunks, so every later release reads them. Before the cluster's level
 is raised an earlier release may have to read the backup: that one knows single jobs, newest first.
+The steps of finished durable functions are a part of their own, which earlier releases ignore.
 """
 
 from __future__ import annotations
@@ -18,17 +19,19 @@ from typing import BinaryIO
 
 import msgspec
 
-from cluster.history import History
+from cluster.history import History, functions
 from cluster.history.ended import Ended, finished_of
+from cluster.history.entry_rows import rows_of_entry
+from cluster.history.functions import StoredSteps
 from cluster.history.record import FinishedJob, HistoryError
 from cluster.history.store import Store
 from cluster.history.transfer.copying import copies, decode_copy, take_copy
 from cluster.history.transfer.gaps import Gap
-from cluster.machine.effects import Finished
+from cluster.machine.effects import Effects, Finished
 from cluster.machine.state import State
 
 from .errors import BackupError
-from .manifest import Manifest
+from .manifest import STEPS, Manifest
 
 ROWS_PER_CHUNK = 500
 CHUNK_BYTES_MAX = 1 << 30
@@ -39,6 +42,7 @@ LENGTH = struct.Struct("<I")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(list[FinishedJob])
+_decode_steps = msgspec.msgpack.Decoder(list[StoredSteps]).decode
 
 
 async def write_history(history: History, index: int, file: BinaryIO, *, as_stored: bool) -> None:
@@ -51,6 +55,30 @@ async def write_history(history: History, index: int, file: BinaryIO, *, as_stor
     except HistoryError as error:
         raise BackupError(str(error)) from error
     await asyncio.to_thread(file.seek, 0)  # writes what is left
+
+
+async def write_steps(history: History, file: BinaryIO) -> bool:
+    """Writes the steps of finished durable functions; False if there are none. Call this after
+    `write_history`, which flushes the history. Raises as that does, and rewinds the file too."""
+    last_id = 0
+    try:
+        while rows := await history.search(partial(Store.steps_after, job_id=last_id)):
+            await asyncio.to_thread(_write, [_encode(rows)], file)
+            last_id = rows[-1].job_id
+    except HistoryError as error:
+        raise BackupError(str(error)) from error
+    await asyncio.to_thread(file.seek, 0)
+    return bool(last_id)
+
+
+def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
+    """BackupError for anything but what `write_steps` wrote."""
+    while head := file.read(LENGTH.size):
+        try:
+            rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
+        except (msgspec.MsgspecError, struct.error) as error:
+            raise BackupError(f"{STEPS} in the backup is unreadable: {error}") from error
+        yield rows
 
 
 async def _copy(history: History, index: int, file: BinaryIO) -> None:
@@ -137,7 +165,8 @@ class Past:
     def __init__(self, path: Path) -> None:
         self._store = Store(path)
         self._lots: list[tuple[int, Sequence[Finished]]] = []
-        self._waiting = self.rows = 0
+        self._steps: list[StoredSteps] = []
+        self._waiting = self._step_bytes = self.rows = 0
 
     def read(self, file: BinaryIO, state: State) -> None:
         """What the backup has of it. Jobs that live in `state`, the backup's, are not history.
@@ -153,6 +182,28 @@ class Past:
                 if row.job_id not in live and row.job_id < next_id:
                     self.add(row.index, [finished_of(row)])
 
+    def read_steps(self, file: BinaryIO, state: State) -> None:
+        """The backup's steps. The part may be newer than `state`, so it can name jobs that have not
+        ended there. Raises BackupError, too."""
+        live, dead, next_id = state.tables.jobs, state.tables.dead, state.next_job_id
+        for rows in read_steps(file):
+            for row in rows:
+                if row.job_id < next_id and row.job_id not in live and row.job_id not in dead:
+                    self._add_steps(row)
+
+    def add_effects(self, index: int, effects: Effects, now_ms: int) -> None:
+        """What a node's history would take from a replayed log entry's jobs."""
+        for job, function in effects.functions_ended:
+            self._add_steps(StoredSteps.of(job.id, job.kind.spec.queue, now_ms, function))
+        for at, finished in rows_of_entry(effects, index):
+            self.add(at, finished)
+
+    def _add_steps(self, row: StoredSteps) -> None:
+        self._steps.append(row)
+        self._step_bytes += len(row.said)
+        if self._step_bytes >= functions.PAGE_BYTES:
+            self._write(0)
+
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         """What a log entry finished."""
         self._lots.append((index, finished))
@@ -167,8 +218,11 @@ class Past:
 
     def _write(self, index: int, lacks: Sequence[Gap] = ()) -> None:
         ended = Ended.of(self._lots)
-        self._store.write(ended, index, durable=bool(index), complete_to=index, new_gaps=lacks)
-        self._lots, self._waiting = [], 0
+        self._store.write(
+            ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
+            also=[partial(functions.take, rows=self._steps)],
+        )  # fmt: skip
+        self._lots, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
 
     def close(self) -> None:
         self._store.close()

@@ -22,8 +22,8 @@ from .bundle import Bundle
 from .errors import BackupError
 from .log_extent import replay_to_the_end
 from .logs import Target, check_target, utc
-from .manifest import HISTORY, STATE
-from .past import Past, lacking, read_history
+from .manifest import HISTORY, STATE, STEPS
+from .past import Past, lacking, read_history, read_steps
 from .restored_state import detach, is_quiet
 
 HISTORY_FILE = "history.sqlite"
@@ -69,6 +69,10 @@ def verify(bundle: Bundle) -> tuple[Restored, State]:
     if bundle.has(HISTORY):
         with bundle.open(HISTORY) as file:
             rows = sum(len(chunk) for chunk in read_history(file))
+    if bundle.has(STEPS):
+        with bundle.open(STEPS) as file:
+            for _ in read_steps(file):
+                pass
     running = sum(len(row.running) for row in state.tables.workers.values())
     return _summary(bundle, state, index, term, 0, running, rows), state
 
@@ -131,10 +135,13 @@ def _grow(
         if bundle.has(HISTORY):
             with bundle.open(HISTORY) as file:
                 past.read(file, state)
+        if bundle.has(STEPS):
+            with bundle.open(STEPS) as file:
+                past.read_steps(file, state)
         cluster_id = bundle.manifest.cluster_id
         steps = replay_to_the_end(state, position, cluster_id, target) if target is not None else ()
         for step in steps:
-            past.add(step.position, step.finished)
+            past.add_effects(step.position, step.effects, state.now_ms)
             position, term, entries = step.position, max(term, step.epoch), entries + 1
         running, dead = detach(state, ids_skipped, level_max)
         past.add(position, dead)

@@ -17,8 +17,8 @@ from cluster.machine.state import State
 
 from .bundle import Extent, measure, parts_of, stream
 from .errors import BackupError
-from .manifest import HISTORY, STATE, Manifest, Part
-from .past import write_history
+from .manifest import HISTORY, STATE, STEPS, Manifest, Part
+from .past import write_history, write_steps
 from .source import Source
 from .whole import replace_file
 
@@ -66,6 +66,10 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
             await write_history(source.history, index, file, as_stored=as_stored)
             files[HISTORY] = file
             parts[HISTORY] = await asyncio.to_thread(measure, file)
+            file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
+            if await write_steps(source.history, file):
+                files[STEPS] = file
+                parts[STEPS] = await asyncio.to_thread(measure, file)
         tables = state.tables
         manifest = Manifest(
             cluster_id=cluster.hex(),

@@ -293,6 +293,7 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
         notes=finished.notes,
         **msgspec.structs.asdict(finished.spent or UNKNOWN),
         uses=finished.uses,
+        repeats=int(finished.is_repeat),
     )
 
 
@@ -315,7 +316,7 @@ def finished_of(row: FinishedJob) -> Finished:
     )  # fmt: skip
     return Finished(
         job, row.finished_ms, row.output, row.error_type, row.error_message, row.log,
-        read_needs(row.needs), row.notes, spent_of(row), row.uses,
+        read_needs(row.needs), row.notes, spent_of(row), row.uses, bool(row.repeats),
     )  # fmt: skip
 
 
@@ -382,7 +383,7 @@ def _have_more(finished: list[Finished]) -> bool:
     having = [
         each for each in finished
         if each.error_type or each.error_message or each.log or each.needs is not None
-        or each.notes or each.spent is not None or each.uses
+        or each.notes or each.spent is not None or each.uses or each.is_repeat
     ]  # fmt: skip
     return bool(having)
 
@@ -395,6 +396,7 @@ def _values_of_more(finished: list[Finished]) -> Values:
         "needs": [b"" if each.needs is None else needs_bytes(each.needs) for each in finished],
         "notes": [each.notes for each in finished],
         "uses": [each.uses for each in finished],
+        "repeats": [int(each.is_repeat) for each in finished],
     }
     spent = [each.spent for each in finished]
     if any(each is not None for each in spent):

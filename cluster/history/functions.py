@@ -1,18 +1,22 @@
 """What functions had saved of their steps, for some days after the end of their jobs.
 
-Nothing depends on it: what cannot be written in time, or ended while a node was away, is lacking.
-Jobs that saved nothing cost nothing here.
+The steps travel with the rows of their jobs: to a member that fetches history, and into a backup
+with history. Steps that cannot be written in time are left out. Jobs that saved nothing cost
+nothing here.
 """
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import astuple
 
 from cluster.fast_zlib import compress
 from cluster.machine.durable.records import Function
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
 KEPT_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # of what is not written yet
 FORGOTTEN_AT_ONCE = 1_000
+PAGE_ROWS, PAGE_BYTES = 2_000, 4 << 20  # read at a time for a backup
 PACKING = 1  # zlib's level: much of it is text, and some is encrypted
 
 SCHEMA = """
@@ -36,8 +41,28 @@ CREATE TABLE IF NOT EXISTS past_function (
 CREATE INDEX IF NOT EXISTS past_function_finished ON past_function (finished_ms);
 """
 
+_COLUMNS = "job_id, queue, finished_ms, said"
+_LISTED = "(SELECT value FROM json_each(?))"
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Function).decode
+
+
+class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A row of the table, as peers and backups carry it. `said` is a compressed `Function`."""
+
+    job_id: int
+    queue: str
+    finished_ms: int
+    said: bytes
+
+    @classmethod
+    def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
+        return cls(job_id, queue, finished_ms, compress(_encode(function), PACKING))
+
+    def function(self) -> Function:
+        """Raises zlib.error or MsgspecError if the row is damaged."""
+        return _decode(zlib.decompress(self.said))
 
 
 class PastFunctions:
@@ -48,15 +73,16 @@ class PastFunctions:
         self._readers = readers
         self._lock = threading.Lock()  # guards what follows
         self._waiting: dict[int, tuple[str, int, Function]] = {}
-        self._writing: list[int] = []
+        self._writing: list[tuple[int, Function]] = []
         self._bytes = 0
 
     def add(self, ended: Iterable[tuple[Job, Function]], now_ms: int) -> None:
         """Never waits, never raises: what there is no room for is left out."""
         with self._lock:
             for job, function in ended:
-                has_room = self._bytes + function.size <= WAITING_BYTES_MAX
-                if has_room and job.id not in self._waiting:
+                if (earlier := self._waiting.pop(job.id, None)) is not None:  # it ended again
+                    self._bytes -= earlier[2].size
+                if self._bytes + function.size <= WAITING_BYTES_MAX:
                     self._waiting[job.id] = job.kind.spec.queue, now_ms, function
                     self._bytes += function.size
 
@@ -72,19 +98,20 @@ class PastFunctions:
         """Adds what waits to the open transaction."""
         with self._lock:
             rows = [*self._waiting.items()]
-        self._writing = [job_id for job_id, _ in rows]
-        for job_id, (queue, finished_ms, function) in rows:
-            said = compress(_encode(function), PACKING)
+        self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
+        for job_id, waiting in rows:
             db.execute(
                 "INSERT OR REPLACE INTO past_function VALUES (?, ?, ?, ?)",
-                (job_id, queue, finished_ms, said),
+                astuple(StoredSteps.of(job_id, *waiting)),
             )
 
     def written(self) -> None:
         """The transaction is in the file."""
         with self._lock:
-            for job_id in self._writing:
-                self._bytes -= self._waiting.pop(job_id)[2].size
+            for job_id, function in self._writing:
+                waiting = self._waiting.get(job_id)
+                if waiting is not None and waiting[2] is function:
+                    self._bytes -= self._waiting.pop(job_id)[2].size
             self._writing = []
 
 
@@ -93,6 +120,41 @@ def read(db: sqlite3.Connection, job_id: int) -> Function | None:
     for (said,) in db.execute(sql, (job_id,)):
         return _decode(zlib.decompress(said))
     return None
+
+
+def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
+    """The stored bytes of those of these jobs that have steps."""
+    sql = f"SELECT job_id, length(said) FROM past_function WHERE job_id IN {_LISTED}"
+    return dict(db.execute(sql, (json.dumps(job_ids),)))
+
+
+def stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
+    """The rows of those of these jobs that have steps."""
+    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_LISTED}"
+    return [StoredSteps(*row) for row in db.execute(sql, (json.dumps(job_ids),))]
+
+
+def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
+    """The next rows by job id, about PAGE_BYTES of them. Empty at the end."""
+    found, size = list[StoredSteps](), 0
+    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
+    with closing(db.execute(sql, (after_id, PAGE_ROWS))) as rows:
+        for row in rows:
+            found.append(StoredSteps(*row))
+            size += len(found[-1].said)
+            if size >= PAGE_BYTES:
+                break
+    return found
+
+
+def take(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
+    """Adds rows of another history to the open transaction, but never over a later end's."""
+    db.executemany(
+        "INSERT INTO past_function VALUES (?, ?, ?, ?) ON CONFLICT (job_id) DO UPDATE SET"
+        " queue = excluded.queue, finished_ms = excluded.finished_ms, said = excluded.said"
+        " WHERE excluded.finished_ms >= finished_ms",
+        map(astuple, rows),
+    )
 
 
 def prune(db: sqlite3.Connection, before_ms: int, most: int) -> int:

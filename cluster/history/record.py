@@ -73,6 +73,7 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     off_peak: int = 0
     preemptible: int = 0
     uses: tuple[Use, ...] = ()
+    repeats: int = 0  # 1: an earlier row reported this end, so totals skip this row
 
 
 class PastEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):

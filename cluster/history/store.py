@@ -289,6 +289,13 @@ class Store:
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
             raise failure(self._path, "read", error) from error
 
+    def steps_after(self, job_id: int) -> list[functions.StoredSteps]:
+        """The stored steps of the next jobs with higher ids. Empty at the end."""
+        try:
+            return functions.page(self._db, job_id)
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+
     def prune(
         self, finished_before_ms: int, chunks_max: int, functions_before_ms: int = 0
     ) -> tuple[int, int]:

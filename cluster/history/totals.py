@@ -153,6 +153,10 @@ def count(rows: Summed, sums: Sums) -> None:
         like: Like = {(first, queue, name, status): range(len(ended_ms))}
     else:
         like = _sorted(ended_ms, columns)
+    if rows.has("repeats"):
+        repeats = rows.column("repeats")
+        like = {key: [at for at in some if not repeats[at]] for key, some in like.items()}
+        like = {key: some for key, some in like.items() if some}
     tags = rows.column("tags") if rows.has("tags") else ()
     for (hour, queue, name, status), positions in like.items():
         total = _total(rows, ended_ms, positions)

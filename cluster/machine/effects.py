@@ -41,6 +41,7 @@ class Finished(Struct, frozen=True, gc=False):
     notes: bytes = b""
     spent: Spent | None = None  # None: nobody said a price
     uses: tuple[Use, ...] = ()
+    is_repeat: bool = False  # this end was reported before, so totals must not count it again
 
 
 class Began(InRuns[Job]):
@@ -141,6 +142,9 @@ class Effects(Struct, gc=False):
     functions_ended: list[tuple[Job, Function]]  # what jobs that are over had saved
     jobs_undone: list[Finished]  # they live again: how they had ended, but for UNDONE
     jobs_returning: frozenset[int] = frozenset()  # if ready, these stand where they stood
+    has_replays: bool = False  # a dead letter lives again, so a job may end twice in this entry
+    # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
+    jobs_dead_again: Sequence[tuple[int, Finished]] = ()
 
 
 KINDS = Effects.__struct_fields__

@@ -260,9 +260,10 @@ def dead_jobs(state: State, wanted: JobFilter, before_id: int, limit: int) -> li
 
 
 def dead_mark(state: State) -> tuple[int, ...]:
-    """Another one whenever other dead letters are there."""
-    totals = state.totals
-    return id(state), totals.failed, totals.revived, len(state.tables.dead)
+    """A cache key that changes whenever the dead letters do. The totals tell a state that was
+    loaded from a snapshot from an earlier one at the same address."""
+    totals, dead = state.totals, state.tables.dead
+    return id(state), dead.changes, totals.failed, totals.revived, len(dead)
 
 
 def dead_count(state: State) -> int:

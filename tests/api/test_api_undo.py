@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from api_fakes import Api, serving
+from tenants_rig import Tenants
 
 
 async def test_a_filter_is_cancelled_in_parts_and_undone_at_once(api: Api) -> None:
@@ -132,3 +133,29 @@ async def test_a_dry_run_names_what_has_followed_and_begun(api: Api) -> None:
     done = (await api("POST", f"/v1/undo/{undo}")).json
     assert (foreseen["undone"], foreseen["left"]) == (done["undone"], done["left"])
     assert [each["id"] for each in done["left"]] == [alarm["id"]]
+
+
+async def test_counts_of_dead_letters_follow_a_purge_and_its_undo(api: Api) -> None:
+    first, second = await api.bury(tags=["a"]), await api.bury(tags=["b"])
+
+    async def count() -> int:
+        return sum(each["count"] for each in (await api.get("/v1/dlq/groups?tag=a"))["items"])
+
+    done = (await api("POST", "/v1/dlq/purge", {"ids": [first]})).json
+    assert await count() == 0
+    await api("POST", f"/v1/undo/{done['undo']}")
+    await api("POST", "/v1/dlq/purge", {"ids": [second]})
+    api.node.clock.advance(60_000)
+    assert await count() == 1
+
+
+async def test_an_admin_is_told_which_jobs_belonged_to_a_deleted_tenant(tenants: Tenants) -> None:
+    ids = [
+        (await tenants(who, "POST", "/v1/jobs", {"name": "t"})).json["id"]
+        for who in ("red", "blue")
+    ]
+    done = (await tenants("cluster", "POST", "/v1/jobs/cancel", {"ids": ids})).json
+    assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status == 204
+    answer = (await tenants("cluster", "POST", f"/v1/undo/{done['undo']}")).json
+    assert answer["undone"] == 1
+    assert [(each["id"], each["code"]) for each in answer["left"]] == [(ids[0], "tenant_deleted")]

@@ -264,7 +264,7 @@ def test_a_row_of_the_history_comes_back_as_what_the_machine_told() -> None:
         unique_key="u", expires_at_ms=8, deadline_ms=12, attempts=(past,),
         spec=spec_bytes(JobSpec("task", "q", 7, tags=("a",))),
         needs=needs_bytes(Needs(("l",))), notes=b"n", paid=13, wasted=14, off_peak=15,
-        preemptible=16,
+        preemptible=16, repeats=1,
     )  # fmt: skip
     assert record_of(finished_of(row), 70) == row
     assert set(msgspec.structs.asdict(row).values()).isdisjoint({0, "", None})

@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from history_rig import as_dict, job, lot, tidy
 
@@ -16,7 +17,8 @@ from cluster.history.chunks.chunk import Chunk
 from cluster.history.transfer import exchange as exchanging
 from cluster.history.transfer.exchange import LackingError
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.piece import ROWS_MAX, PieceError, Seal
+from cluster.history.transfer.piece import ROWS_MAX, Piece, PieceError, Seal
+from cluster.machine.durable.records import Function, Record
 from cluster.machine.effects import UNDONE
 
 DAY_MS = 86_400_000
@@ -426,3 +428,25 @@ async def test_a_chunk_never_gets_the_number_of_one_that_was_dropped(nodes: Node
     await history.flushed(4)
     assert await history.lookup(2) == later
     assert await history.lookup(1) is None
+
+
+async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None:
+    source, rng = nodes.history("source"), random.Random(1)
+    steps = {
+        job_id: Function(job_id, (Record(b'"plan"', 0, rng.randbytes(400_000)),))
+        for job_id in range(1, 8)
+    }
+    rows = lot([job(job_id, 5) for job_id in range(1, 10)])
+    source.functions.add([(each.job, steps[each.job.id]) for each in rows[:7]], 1_000_000)
+    source.add(5, rows)
+    await source.flushed(5)
+    target = nodes.history("target")
+    await skipped_to(target, 5)
+    assert await fetch(source, target) >= 3, "steps count towards the size of a piece"
+    found = [await target.functions.find(job_id) for job_id in range(1, 10)]
+    assert found == [*steps.values(), None, None]
+
+
+def test_pieces_of_earlier_releases_are_read() -> None:
+    earlier = msgspec.msgpack.encode([1, 0, 2, 0, 0, 0, [], []])
+    assert msgspec.msgpack.decode(earlier, type=Piece).steps == []

@@ -59,3 +59,14 @@ async def test_what_there_is_no_room_for_is_left_out(
     history.functions.add([(rows[1].job, saved(2))], NOW_MS)
     assert await history.functions.find(2) == saved(2), "there is room again"
     await history.close()
+
+
+async def test_a_function_that_ends_again_has_the_steps_of_its_last_end(tmp_path: Path) -> None:
+    history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS))
+    (ended,) = lot([job(1)])
+    for steps in (saved(7), saved(8)):  # cancelled, undone and completed before the next write
+        history.functions.add([(ended.job, steps)], NOW_MS)
+    assert await history.functions.find(1) == saved(8)
+    await history.flushed(1)
+    assert await history.functions.find(1) == saved(8)
+    await history.close()

@@ -50,6 +50,7 @@ def facts(effects: Effects) -> tuple[Any, ...]:
             for f in effects.jobs_finished
         ],
         [(f.job.id, f.job.state, f.job.attempt, f.finished_ms) for f in effects.jobs_undone],
+        [(at, f.job.id, f.finished_ms, f.error_type) for at, f in effects.jobs_dead_again],
         effects.jobs_stopped,
         effects.jobs_overdue,
         effects.jobs_retrying,

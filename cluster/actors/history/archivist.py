@@ -11,13 +11,13 @@ away or ended meanwhile.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from contextlib import suppress
 
 from cluster.history import History, HistoryError, PastEvent
+from cluster.history.entry_rows import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
-from cluster.machine.effects import Effects, Ended, Finished
+from cluster.machine.effects import Effects
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.chronicle import LAUNCHES
 from cluster.machine.state import State
@@ -79,9 +79,8 @@ class Archivist:
             self._skip_to(index - 1)  # what lies between is not the machine's
         if effects.functions_ended:  # first, as the jobs have them written
             self._history.functions.add(effects.functions_ended, self._raft.state.now_ms)
-        finished = _with_undone(effects) if effects.jobs_undone else effects.jobs_finished
-        if finished:
-            self._history.add(index, finished)
+        for at, finished in rows_of_entry(effects, index):
+            self._history.add(at, finished)
         if effects.schedule_events:
             self._record_events(effects.schedule_events, index)
         if effects.workers_changed or effects.workers_left:
@@ -112,15 +111,3 @@ class Archivist:
         ]  # fmt: skip
         if events:
             self._history.add_schedule_events(index, events)
-
-
-def _with_undone(effects: Effects) -> list[Finished]:
-    """A job has one row of a log entry: if it ended again in the same one, its first end stays."""
-    together = Ended()
-    together.add_all(effects.jobs_undone)
-    together.add_all(effects.jobs_finished)
-    if len({*together.job_ids()}) == len(together):  # as mostly: then none needs a row
-        return together
-    both = [*together]
-    times = Counter(each.job.id for each in both)
-    return [each for each in both if times[each.job.id] == 1]

@@ -16,7 +16,7 @@ from cluster.machine.effects import UNDONE
 
 SAID = ("status", "queue", "name", "tags")
 SUMMED = (*SAID, "finished_ms", "run_at_ms", "started_ms", "error_type")
-RARE = ("attempts", "paid", "uses")  # who has any of them is looked at alone
+RARE = ("attempts", "paid", "uses", "repeats")  # who has any of them is looked at alone
 
 Ends = Sequence[tuple[int, int]]
 

@@ -8,9 +8,9 @@ entries any chunk reaches over, bounds where such chunks can be.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from cluster.history import schedule_runs
+from cluster.history import functions, schedule_runs
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS
@@ -39,7 +39,8 @@ def cut(
     ).fetchall()
     chunks = [read_chunk(chunk_id) for (chunk_id,) in found]
     rows = sorted(_picks(chunks, start, reach, since_ms))
-    taken = _fitting(chunks, rows)
+    step_bytes = functions.sizes(db, [job_id for _, job_id, _, _ in rows[:ROWS_MAX]])
+    taken = _fitting(chunks, rows, step_bytes)
     whole = len(taken) == len(rows)
     end = LogPlace(reach + 1) if whole else LogPlace(*taken[-1][:2])
     return Piece(
@@ -49,6 +50,7 @@ def cut(
         kept_from_ms=pruned_ms,
         chunks=list(_packed(chunks, taken)),
         events=[each for each in events if whole or schedule_runs.index_of(each) <= end.entry],
+        steps=functions.stored(db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]),
     )
 
 
@@ -80,14 +82,16 @@ def _picks(
                 yield *key, number, position
 
 
-def _fitting(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Sequence[Pick]:
+def _fitting(
+    chunks: Sequence[Chunk], rows: Sequence[Pick], step_bytes: Mapping[int, int]
+) -> Sequence[Pick]:
     """As many as fit into one piece; one at least, if there are any."""
     size_bytes = 0
-    for taken, (_, _, number, position) in enumerate(rows[:ROWS_MAX]):
+    for taken, (_, job_id, number, position) in enumerate(rows[:ROWS_MAX]):
         payload, output, text = (
             chunks[number].column(name)[position] for name in ("payload", "output", "log")
         )
-        size_bytes += len(payload) + len(output or b"") + len(text)
+        size_bytes += len(payload) + len(output or b"") + len(text) + step_bytes.get(job_id, 0)
         if size_bytes > BYTES_MAX and taken:
             return rows[:taken]
     return rows[:ROWS_MAX]

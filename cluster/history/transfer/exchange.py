@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import damage, schedule_runs
+from cluster.history import damage, functions, schedule_runs
 from cluster.history.chunks import chunk, merging
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
@@ -253,6 +253,7 @@ def _write(store: Store, piece: Piece, chunks: Checked) -> Taken:
             for form, blob, read in chunks:
                 rows += insert_new(store, inserts, form, blob, read)
             schedule_runs.write(store.db, [], piece.events)
+            functions.take(store.db, piece.steps)
             inserts.done()
             kept_from_ms = (piece.kept_from_ms,)
             store.db.execute("UPDATE progress SET pruned_ms = max(pruned_ms, ?)", kept_from_ms)

@@ -12,11 +12,12 @@ import hashlib
 
 import msgspec
 
+from cluster.history.functions import StoredSteps
 from cluster.history.record import HistoryError, PastEvent
 from cluster.history.transfer.gaps import LogPlace
 
 ROWS_MAX = 2_000  # about ten milliseconds of work at either end
-BYTES_MAX = 1 << 20  # of payloads, outputs and logs; a single row may be larger
+BYTES_MAX = 1 << 20  # of payloads, outputs, logs and steps; a single row may be larger
 SEAL_BYTES = 32
 PERSON = b"quorate-history"
 
@@ -28,7 +29,8 @@ class PieceError(HistoryError):
 class Piece(msgspec.Struct, array_like=True, frozen=True):
     """Rows behind the place (`index`, `after_id`) up to and including (`next_index`,
     `next_after_id`). `chunks` are (form, blob); `kept_from_ms`: the sender may lack what finished
-    before."""
+    before. `steps` are those of the durable functions among the rows; earlier releases neither send
+    nor read them."""
 
     index: int
     after_id: int
@@ -38,6 +40,7 @@ class Piece(msgspec.Struct, array_like=True, frozen=True):
     kept_from_ms: int
     chunks: list[tuple[int, bytes]]
     events: list[PastEvent]
+    steps: list[StoredSteps] = []
 
     @property
     def start(self) -> LogPlace:

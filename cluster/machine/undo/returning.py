@@ -16,10 +16,12 @@ from cluster.machine.durable.records import BROKEN
 from cluster.machine.durable.repeating import repeat
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.needs import with_needs
 from cluster.machine.jobs.ending.outcomes import status_in
 from cluster.machine.jobs.keys.unique import hold_unique, release_unique
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.moves import cancel_one
+from cluster.machine.jobs.spending import with_spent
 from cluster.machine.results import Numbered, Rejected, Result, Undone
 from cluster.machine.time.shift import is_named, unnamed
 from cluster.machine.time.wheel import DEADLINE, EXPIRE
@@ -330,7 +332,21 @@ def _replayed_no_more(
     tables.turns.forget(job_id)
     tables.dead.add(letter)
     _give_back(state, job_id, beside._replace(callbacks={}))
+    _report_dead_again(state, letter, effects)
     return None
+
+
+def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
+    """The history may hold a later end of the job, which was undone too. The failure must be its
+    last row again, because that row is what readers see once the dead letter is purged."""
+    failure = Finished(
+        letter.job, letter.finished_ms, None, letter.error_type, letter.error_message, letter.log,
+        is_repeat=True,
+    )  # fmt: skip
+    failure = with_spent(state.tables, with_needs(state.tables, failure), is_dead=True)
+    if not isinstance(effects.jobs_dead_again, list):
+        effects.jobs_dead_again = []
+    effects.jobs_dead_again.append((len(effects.jobs_finished), failure))
 
 
 _WAYS: dict[str, Callable[[State, DeadJob, Beside, Effects], Rejected | None]] = {

@@ -75,7 +75,7 @@ async def test_jobs_and_events_of_schedules_are_written_once_each() -> None:
 
 
 @virtual
-async def test_a_job_that_comes_back_and_ends_in_one_entry_has_its_first_end() -> None:
+async def test_a_job_that_comes_back_and_ends_in_one_entry_has_all_its_ends() -> None:
     rig, history = Rig(), Recorder()
     Archivist(rig.raft, cast(History, history))
     await rig.lead([])
@@ -87,7 +87,7 @@ async def test_a_job_that_comes_back_and_ends_in_one_entry_has_its_first_end() -
     _, again = await asyncio.gather(*map(rig.proposer.propose, commands))
     assert again == PerJob([0])
     told = [(each.job.id, each.error_type) for each in history.finished]
-    assert told == [(1, "cancelled"), (2, "cancelled"), (2, UNDONE)]
+    assert told == [(1, "cancelled"), (2, "cancelled"), (1, UNDONE), (1, "cancelled"), (2, UNDONE)]
 
 
 @virtual

@@ -100,8 +100,10 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         super().__init__()
         self.by_queue: dict[str, dict[int, None]] = {}  # their ids, first death first
         self._by_key: dict[str, set[int]] = {}  # those that have a unique key
+        self.changes = 0  # counted by this replica alone, to invalidate its caches
 
     def add(self, letter: DeadJob) -> None:
+        self.changes += 1
         self[letter.job.id] = letter
         self._queue(letter)
 
@@ -119,6 +121,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         """None when there is no such dead letter."""
         letter: DeadJob | None = self.pop(job_id, None)
         if letter is not None:
+            self.changes += 1
             name = letter.job.kind.spec.queue
             queue = self.by_queue[name]
             del queue[job_id]
@@ -144,6 +147,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             self._queue(letter)
 
     def set_back(self, shift: Shift) -> None:
+        self.changes += 1
         for job_id, letter in self.items():
             if letter.finished_ms > shift.to_ms:
                 self[job_id] = set_letter_back(letter, shift)
@@ -272,6 +276,7 @@ def revive(
     job, tables = new_row(dead.job), state.tables
     tables.dead.drop(job.id)
     state.totals.revived += 1
+    effects.has_replays = True
     tables.spending.pop(job.id, None)
     kind = tables.intern(spec or changed_spec(job.kind.spec, command.changes))
     kind.jobs += 1

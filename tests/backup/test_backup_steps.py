@@ -1,0 +1,85 @@
+"""The steps of finished durable functions are part of a backup with history."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import pytest
+from backup_rig import FLAGS, write_backup
+
+from cluster.backup import open_bundle
+from cluster.backup.__main__ import main
+from cluster.backup.logs import KeptLog
+from cluster.backup.manifest import STATE
+from cluster.backup.source import Source
+from cluster.backup.take import take, write_file
+from cluster.clock import ManualClock
+from cluster.history import History
+from cluster.history.store import Store
+from cluster.machine import commands as c
+from cluster.machine.apply import apply
+from cluster.machine.durable.records import AdvanceFunctions, Record, Save
+from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.state import State
+
+JOBS = [1, 2, 3, 4]
+
+
+def completion(*job_ids: int) -> c.Batch:
+    return c.Batch(3, 2_000, [c.CompleteJobs(1, [*job_ids], [1] * len(job_ids))])
+
+
+@pytest.fixture
+async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Jobs 1 and 2 complete before the snapshot, job 3 while the backup is taken, and job 4 after
+    it. The kept log has the last two."""
+    monkeypatch.setattr("cluster.history.functions.PAGE_ROWS", 1)
+    state, history = State(), History.open(tmp_path / "h.sqlite", 0, ManualClock(2_000))
+    commands = [
+        c.RaiseLevel(HIGHEST_LEVEL),
+        c.RegisterWorker(WorkerSpec("w", 8, ("*",), ())),
+        c.SubmitJobs([c.JobGroup(JobSpec("task", max_retries=1), [b"1"] * len(JOBS))]),
+        c.AssignJobs(1, JOBS),
+        AdvanceFunctions(1, [Save(i, 1, 1, Record(b'"plan"', 0, b"%d" % i)) for i in JOBS]),
+    ]
+    apply(state, c.Batch(3, 1_000, commands))
+    log = KeptLog(tmp_path / "kept")
+    for index, batch in enumerate([completion(1, 2), completion(3), completion(4)], 2):
+        _, effects = apply(state, batch)
+        log.append([(index, state.digest, c.encode_batch(batch))])
+        if index < 4:
+            history.functions.add(effects.functions_ended, state.now_ms)
+            history.add(index, effects.jobs_finished)
+        if index == 2:
+            write_backup(tmp_path / "bare.tar", state, index)
+    log.close()
+    with open_bundle(tmp_path / "bare.tar") as bundle, bundle.open(STATE) as file:
+        (tmp_path / "snap").write_bytes(file.read())
+    newest = SimpleNamespace(path=tmp_path / "snap")
+    consensus = SimpleNamespace(snapshot_now=AsyncMock(), newest_snapshot=newest)
+    source = Source(cast(Any, consensus), history, "n", "1", tmp_path)
+    write_file(await take(source, state, 2_000, with_history=True), tmp_path / "b.tar")
+    await history.close()
+    return tmp_path
+
+
+def restored_steps(folder: Path, *flags: str) -> list[bytes]:
+    data = folder / "data"
+    assert main(["restore", str(folder / "b.tar"), *flags, "--", *FLAGS, "--data", str(data)]) == 0
+    with closing(Store(data / "history.sqlite")) as store:
+        found = filter(None, map(store.function, JOBS))
+        return [function.records[0].value for function in found]
+
+
+async def test_a_restore_has_the_steps_of_the_jobs_that_had_finished(folder: Path) -> None:
+    assert main(["verify", str(folder / "b.tar")]) == 0
+    assert restored_steps(folder) == [b"1", b"2"]
+
+
+async def test_the_kept_log_adds_the_steps_of_later_jobs(folder: Path) -> None:
+    assert restored_steps(folder, "--log", str(folder / "kept")) == [b"1", b"2", b"3", b"4"]
