@@ -286,7 +286,8 @@ class RaftState:
             elif self.epoch == term and self.consensus.role is Role.LEADER:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        commands = opening(self.state, self.consensus.members().life, self.levels())
+        life = self.consensus.members().life
+        commands = opening(self.state, life, self.levels(), self._clock.now_ms())
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], opened)
 
     def _reopen_epoch(self, term: int) -> None:

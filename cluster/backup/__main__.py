@@ -16,6 +16,9 @@ from typing import Any
 
 import msgspec
 
+from cluster.clock import SystemClock
+from cluster.machine.incarnation.numbers import TOKEN_MAX
+from cluster.machine.levels import ISOLATION
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.own_folders import OwnFolder
 from quorate.wire.parsing.moments import parse_moment
@@ -28,8 +31,10 @@ from .logs import Target, utc
 from .manifest import Manifest
 from .opening import open_bundle
 from .restore import Restored, restore, verify
-from .restored_state import IDS_SKIPPED, SPEAK
+from .restored_state import IDS_SKIPPED, SPEAK, allows_fencing
 from .store import fetched, fetched_log, is_address
+
+CLOCK_TOLERANCE_MS = 60_000
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -56,6 +61,8 @@ def _done(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
         return [one.told() for one in listed(args.file)]
     settings = Settings.load(node_flags, os.environ) if args.command == "restore" else None
     index, at_ms = _bounds(args) if settings is not None else (0, 0)
+    if settings is not None and args.fence_above:
+        _check_fence(args.fence_above, settings)
     choice = chosen(args.file, index, at_ms)
     file = args.file if choice is None else choice.at
     log = args.log
@@ -77,7 +84,13 @@ def _done(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
         if settings is None:
             is_asked = args.log is not None or choice is not None
             return told | _verified(bundle, target, is_asked=is_asked)
-        result = restore(bundle, settings, target, args.skip_ids)
+        result = restore(bundle, settings, target, args.skip_ids, args.fence_above)
+        if SystemClock().now_ms() < manifest.created_ms - CLOCK_TOLERANCE_MS:
+            _warn(
+                f"this machine's clock is behind the backup, which is of {told['created_at']}. "
+                "Fencing tokens start from the clock: if it is wrong, set it before you start the "
+                "node"
+            )
         told |= {"node": settings.advertise, "data": str(settings.data)}
         return told | _figures(result)
 
@@ -141,6 +154,12 @@ def _parser() -> argparse.ArgumentParser:
         default=IDS_SKIPPED,
         help=f"numbers of jobs and workers that are not given again ({IDS_SKIPPED})",
     )
+    into.add_argument(
+        "--fence-above",
+        type=int,
+        default=0,
+        help="issue only lock tokens above this one, whatever the clock says",
+    )
     return parser
 
 
@@ -149,6 +168,16 @@ def _bounds(args: argparse.Namespace) -> tuple[int, int]:
     if args.skip_ids < 0 or args.to_index < 0:
         raise _WrongArgument("--skip-ids and --to-index count from 0")
     return args.to_index, 0 if args.to_time is None else _moment_ms(args.to_time)
+
+
+def _check_fence(token: int, settings: Settings) -> None:
+    if not 0 <= token <= TOKEN_MAX:
+        raise _WrongArgument(f"--fence-above takes a lock's fencing token, from 0 to {TOKEN_MAX}")
+    if not allows_fencing(settings.feature_level_max):
+        raise _WrongArgument(
+            f"--fence-above needs feature level {ISOLATION}, but feature_level_max is "
+            f"{settings.feature_level_max}: raise or remove that setting"
+        )
 
 
 def _moment_ms(text: str) -> int:

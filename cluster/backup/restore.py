@@ -78,12 +78,16 @@ def verify(bundle: Bundle) -> tuple[Restored, State]:
 
 
 def restore(
-    bundle: Bundle, settings: Settings, target: Target | None, ids_skipped: int
+    bundle: Bundle,
+    settings: Settings,
+    target: Target | None,
+    ids_skipped: int,
+    fence_above: int = 0,
 ) -> Restored:
     """Makes `settings.data` the folder of one of the first members of a new cluster.
 
-    `target` names a later moment that is reached by replaying kept log. Raises BackupError; the
-    folder is then as it was."""
+    `target` names a later moment that is reached by replaying kept log. Lock tokens will be larger
+    than `fence_above`. Raises BackupError; the folder is then as it was."""
     bundle.check()
     state, index, term = load_state(bundle)
     if target is not None:
@@ -94,6 +98,8 @@ def restore(
             grown = _grow(
                 state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max
             )
+            if fence_above:
+                state.next_token = max(state.next_token, fence_above + 1)
             bootstrap(
                 folder,
                 settings.advertise,
@@ -157,6 +163,8 @@ def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes
     words = [bundle.manifest.parts[STATE].sha256, str(index), str(ids_skipped)]
     if state.awaits_life:
         words.append(f"level {state.level}")
+    if state.next_token:
+        words.append(f"tokens {state.next_token}")
     if is_quiet(state):
         words.append("quiet")
     return hashlib.sha256(" ".join(words).encode()).digest()

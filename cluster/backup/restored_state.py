@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, RemoveWorker
+from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
 from cluster.machine.incarnation.numbers import await_life
-from cluster.machine.levels import MANY, REPAIRS
+from cluster.machine.levels import ISOLATION, MANY, REPAIRS
 from cluster.machine.queues import MESSAGES, SetControl
 from cluster.machine.state import State
 
@@ -30,6 +30,11 @@ SPEAK = f"quorate tasks resume {MESSAGES[1]}"
 def is_quiet(state: State) -> bool:
     """Whether a restored cluster has anybody whom it might tell."""
     return len(state.tables.channels) > 0
+
+
+def allows_fencing(level_max: int) -> bool:
+    """Whether this bound on the feature level (0: none) lets fencing tokens follow the clock."""
+    return not level_max or level_max >= ISOLATION
 
 
 def detach(
@@ -50,6 +55,8 @@ def detach(
     if is_quiet(state) and not state.tables.controls.holds(MESSAGES):
         quiet = SetControl("task", MESSAGES[1], True, REASON)
         apply(state, Batch(state.epoch, state.now_ms, [quiet], state.setbacks))
+    if allows_fencing(level_max) and state.level < ISOLATION:
+        apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(ISOLATION)], state.setbacks))
     if not level_max or level_max >= REPAIRS:
         await_life(state)
     return running, effects.jobs_finished

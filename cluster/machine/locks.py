@@ -233,10 +233,18 @@ class Locks(Rows[str, Lock]):
         assert wanted == self._wanted, "owners wait for other locks than is known"
 
 
-def _grant(state: State, row: Lock, owner: str, ttl_ms: int, places: int = 1) -> Holder:
-    """Fences are ids that no job has, so they grow for ever, also over a restore."""
-    fence = state.next_job_id
+def _new_token(state: State) -> int:
+    """A fencing token that is larger than all before it. A restored cluster has a counter for them
+    (see `incarnation.numbers`); any other cluster uses ids that no job has."""
+    if state.next_token:
+        state.next_token += 1
+        return state.next_token - 1
     state.next_job_id += 1
+    return state.next_job_id - 1
+
+
+def _grant(state: State, row: Lock, owner: str, ttl_ms: int, places: int = 1) -> Holder:
+    fence = _new_token(state)
     expires_ms = state.now_ms + ttl_ms if ttl_ms else 0
     holder = Holder(owner, fence, ttl_ms, expires_ms, state.now_ms, places)
     state.tables.locks.put(replace(row, holders=(*row.holders, holder)))
@@ -317,7 +325,12 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
         return Rejected.FULL
     row = row or Lock(name)
     holder = row.find(owner)
-    if holder is not None and holder.ttl_ms:
+    if holder is not None and holder.ttl_ms and holder.fence < state.tokens_from:
+        # The owner held the lock in the backup. The old cluster may have issued larger tokens
+        # since, so this is a new grant.
+        others = tuple(each for each in row.holders if each is not holder)
+        holder = _grant(state, replace(row, holders=others), owner, ttl_ms)
+    elif holder is not None and holder.ttl_ms:
         holder = _extend(state, row, holder, ttl_ms)
     elif holder is None and row.free > 0:
         holder = _grant(state, row, owner, ttl_ms)

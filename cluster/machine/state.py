@@ -46,7 +46,10 @@ class State:
         self.next_schedule_id = FIRST_ID
         self.due_schedules: dict[str, None] = {}  # their timer fired, they are not launched yet
         self.awaits_life = False  # restored, and no leader has begun yet: see `incarnation`
-        self.counts_from = 0  # versions, and attempts of jobs with ids before `first_own_id`
+        self.counts_from = 0  # versions continue after this number
+        self.attempts_from = 0  # so do the attempts of jobs with ids before `first_own_id`
+        self.tokens_from = 0  # lower lock tokens were issued before the last restore
+        self.next_token = 0  # of locks; 0 until a restore: tokens come from `next_job_id`
         self.first_own_id = 0
         self.version_gone = 0  # the highest of a schedule or calendar that was deleted
         self.releases = ""  # what all plans were computed with
@@ -94,7 +97,7 @@ class State:
 
     def first_attempt(self, job_id: int) -> int:
         """The number of the first attempt of a job that left a block for it."""
-        return self.counts_from + 1 if job_id < self.first_own_id else 1
+        return self.attempts_from + 1 if job_id < self.first_own_id else 1
 
     def forget_version(self, version: int) -> None:
         """A schedule or calendar is deleted; whoever knows its version must not change the next."""

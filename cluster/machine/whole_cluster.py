@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.keys import EndGrace
-from cluster.machine.base.levels import BASE_LEVEL, REPAIRS, SHARING
+from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, REPAIRS, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.plan import Count, Ms
+from cluster.plan import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -32,6 +32,17 @@ class BeginLife(Struct, array_like=True, frozen=True, gc=False, tag=29):
     counts: Count
 
 
+class BeginFencedLife(Struct, array_like=True, frozen=True, gc=False, tag=223):
+    """`BeginLife` with fencing tokens that grow from one restore to the next. Lock tokens start at
+    `tokens_from`, and the attempts of jobs that came with the backup continue after
+    `attempts_from`. `counts` applies to versions only."""
+
+    ids: Annotated[int, Meta(ge=0, le=IDS_SKIPPED_MAX)]
+    counts: Count
+    attempts_from: Count
+    tokens_from: Id
+
+
 class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
     """Replicated time had run ahead of the true one: it goes on from `to_ms`. `setbacks` is how
     often that was done before, so that whoever says it twice does it once."""
@@ -49,8 +60,8 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
 NOUN = Noun(
     name="cluster",
     level=BASE_LEVEL,
-    later={REPAIRS: (BeginLife, SetTimeBack), SHARING: (EndGrace,)},
-    commands=(BeginLife,),
+    later={REPAIRS: (BeginLife, SetTimeBack), SHARING: (EndGrace,), ISOLATION: (BeginFencedLife,)},
+    commands=(BeginLife, BeginFencedLife),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=("incarnation.beginning", "time.correction", "upgrade"),
     look=_look,

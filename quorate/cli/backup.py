@@ -33,6 +33,7 @@ def add(verbs: Commands) -> None:
         ("--to-index", "the last log entry to replay"),
         ("--to-time", "the last moment to replay, e.g. 2026-11-21T15:00:00Z"),
         ("--skip-ids", "numbers of jobs and workers that are not given again"),
+        ("--fence-above", "issue only lock tokens above this one, whatever the clock says"),
     ):
         option(into, flag, scope="restore", help=text)
     into.epilog = (
@@ -83,7 +84,7 @@ def run_list(args: argparse.Namespace) -> int:
 def run_restore(args: argparse.Namespace) -> int:
     """quorate backup restore"""
     own = [args.file]
-    for name in ("log", "to_index", "to_time", "skip_ids"):
+    for name in ("log", "to_index", "to_time", "skip_ids", "fence_above"):
         value = getattr(args, name)
         if value is not None:
             own += ["--" + name.replace("_", "-"), value]

@@ -55,6 +55,7 @@ from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.rules import DeleteRule, PutRule, Rule
 from cluster.machine.state import State
+from cluster.machine.whole_cluster import BeginFencedLife
 from cluster.machine.workers.placement import Wants
 from cluster.plan import Plan, Trigger
 from quorate.wire.parsing.releases import RELEASE
@@ -259,7 +260,7 @@ def pass_time(state: State, m: Move) -> c.Command | None:
     """Sometimes the cluster learns of its last node that it is upgraded, or a leader begins a life
     that has begun."""
     if m.a == NUMBER_MAX - 1:
-        return c.BeginLife(m.b, m.c)
+        return c.BeginLife(m.b, m.c) if m.d % 2 else BeginFencedLife(m.b, m.c, m.d, m.b)
     return c.RaiseLevel(levels.HIGHEST_LEVEL - m.b % 2) if m.a == NUMBER_MAX else None
 
 

@@ -65,6 +65,7 @@ from cluster.machine.templates import (
     TagTemplate,
 )
 from cluster.machine.undo.log import BeginUndo, Undo
+from cluster.machine.whole_cluster import BeginFencedLife
 from cluster.machine.workers.placement import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -155,6 +156,7 @@ SAMPLES: list[Command] = [
     c.CompleteMany([1, 2], [1, 1], [2, 3], [4, 5], [b"o", None], [None, "log"]),
     c.RaiseLevel(3),
     c.BeginLife(5_000_000, 5_000),
+    BeginFencedLife(5_000_000, 5_000, 31_000_000, 1_800_000_000_000_000),
     c.SetTimeBack(1, 2),
     c.SetControl("queue", "mail", True, "why", 3),
     keys.OpenAccess(KEY, b"nodes", 7),

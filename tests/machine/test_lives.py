@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
@@ -21,9 +22,10 @@ from cluster.machine.durable.records import (
     Save,
     Wait,
 )
-from cluster.machine.incarnation.numbers import PLACES, opening
+from cluster.machine.incarnation.numbers import CLOCK_MAX_MS, PLACES, opening
 from cluster.machine.jobs.links.requests import LinkedGroup
-from cluster.machine.levels import MANY, RELAYS, REPAIRS
+from cluster.machine.levels import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
+from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import (
     DONE,
@@ -35,9 +37,12 @@ from cluster.machine.results import (
     Versioned,
 )
 from cluster.machine.state import State
+from cluster.machine.whole_cluster import BeginFencedLife
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))
 SPEC = JobSpec("work")
+NOW_MS = 1_798_000_000_000  # December 2026
+MINUTE_MS, YEAR_MS = 60_000, 365 * 86_400_000
 
 
 def tell(state: State, *commands: Any) -> list[Any]:
@@ -72,12 +77,12 @@ def backup() -> bytes:
     return dump(state)
 
 
-def restored(life: str) -> State:
-    state = snapshot.load([backup()])
-    detach(state)
+def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: int = 0) -> State:
+    state = snapshot.load([of or backup()])
+    detach(state, level_max=level_max)
     state = snapshot.load([dump(state)])  # as it is planted
-    assert tell(state, *opening(state, life, ())) == [DONE]
-    return state
+    assert tell(state, *opening(state, life, (), clock_ms)) == [DONE]
+    return snapshot.load([dump(state)])
 
 
 def assigned(state: State, *job_ids: int) -> dict[int, int]:
@@ -139,7 +144,7 @@ def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_clus
 
 
 def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
-    state = restored(f"{PLACES - 1:x}")
+    state = restored(f"{PLACES - 1:x}", CLOCK_MAX_MS - 1)
     tell(state, c.RaiseLevel(RELAYS), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
     new = state.next_job_id - 1
     called = LinkedGroup(SPEC, [b"1"])
@@ -162,22 +167,25 @@ def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
 
 def test_a_life_begins_once() -> None:
     state = restored("01")
-    assert opening(state, "02", ()) == []
+    assert opening(state, "02", (), NOW_MS) == []
     before = state.next_job_id, state.counts_from
     assert tell(state, c.BeginLife(1, 1)) == [DONE]  # of a leader that did not know
+    assert tell(state, BeginFencedLife(1, 1, 1, 1)) == [DONE]
     assert before == (state.next_job_id, state.counts_from)
 
 
-@pytest.mark.parametrize(("level_max", "level"), [(0, REPAIRS), (MANY, 2), (REPAIRS + 1, REPAIRS)])
+@pytest.mark.parametrize(
+    ("level_max", "level"), [(0, ISOLATION), (MANY, 2), (REPAIRS + 1, REPAIRS)]
+)
 def test_a_bound_of_the_level_holds_in_a_restored_cluster(level_max: int, level: int) -> None:
     state = snapshot.load([backup()])
     detach(state, level_max=level_max)
-    assert (state.level, state.awaits_life) == (level, level == REPAIRS)
+    assert (state.level, state.awaits_life) == (level, level >= REPAIRS)
 
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
     state = State()
-    assert opening(state, "01", ()) == []
+    assert opening(state, "01", (), NOW_MS) == []
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), put(b"first"))
     assert assigned(state, 1) == {1: 1}
     assert state.tables.schedules["s"].version == 1
@@ -192,3 +200,68 @@ def test_a_version_of_a_deleted_schedule_changes_none_that_follows_it() -> None:
     assert snapshot.load([dump(state)]).first_version == 3
     tell(state, calendar("de"), calendar("de"), c.DeleteCalendar("de"), calendar("de"))
     assert tell(state, calendar("de", 3), calendar("de", 5)) == [Rejected.STALE_VERSION, DONE]
+
+
+def tokens(state: State) -> tuple[int, int]:
+    """The next fencing token of a lock, and the next attempt number of a job from the backup."""
+    locked, _ = tell(state, AcquireLock("db", "ann", 1_000), ReleaseLock("db", "ann"))
+    attempt = assigned(state, 1)[1]
+    tell(state, c.ReleaseJobs(0, [1], [attempt]))
+    assert locked.fence < 2**53, "JavaScript would round it"
+    assert attempt < 2**31, "the worker protocol would refuse it"
+    return locked.fence, attempt
+
+
+def are_larger(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
+    return later[0] > earlier[0] and later[1] > earlier[1]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
+    rng, clock_ms = random.Random(seed), NOW_MS
+    legacy = restored(rng.randbytes(8).hex(), clock_ms, level_max=BILLS)
+    tell(legacy, c.RaiseLevel(BILLS))
+    backups, last = [backup(), dump(legacy)], tokens(legacy)
+    for _ in range(12):
+        clock_ms += rng.choice((5_000, MINUTE_MS, YEAR_MS))
+        state = restored(rng.randbytes(8).hex(), clock_ms, rng.choice(backups))
+        for _ in range(3):
+            backups.append(dump(state))
+            earlier, last = last, tokens(state)
+            assert are_larger(last, earlier)
+
+
+@pytest.mark.parametrize("clock_ms", [0, 5_000, NOW_MS - 9 * YEAR_MS, NOW_MS - MINUTE_MS, 1 << 52])
+def test_a_wrong_clock_takes_no_token_back_and_uses_none_up(clock_ms: int) -> None:
+    old = restored("01", NOW_MS)
+    taken = dump(old)
+    last = [tokens(old) for _ in range(5)][-1]
+    state = restored("02", clock_ms, taken)
+    assert are_larger(tokens(state), last)
+    assert are_larger(tokens(restored("03", NOW_MS + YEAR_MS, taken)), tokens(state))
+
+
+def test_tokens_grow_between_restores_of_a_backup_that_is_ahead_of_the_clock() -> None:
+    ahead = restored("01", NOW_MS + 50 * YEAR_MS)
+    taken, last = dump(ahead), tokens(ahead)
+    for life, clock_ms in (("ff", NOW_MS), ("02", NOW_MS + 5 * MINUTE_MS)):
+        earlier, last = last, tokens(restored(life, clock_ms, taken))
+        assert are_larger(last, earlier)
+
+
+def test_an_owner_from_the_backup_gets_a_new_token_when_it_acquires_again() -> None:
+    old = restored("01", NOW_MS)
+    (held,) = tell(old, AcquireLock("db", "ann", 1_000))
+    state = restored("02", NOW_MS + MINUTE_MS, dump(old))
+    _, lost = tell(old, ReleaseLock("db", "ann"), AcquireLock("db", "bob", 1_000))
+    (renewed,) = tell(state, RenewLock("db", "ann", 1_000))
+    assert renewed.fence == held.fence, "a renewal must not overtake who had the lock meanwhile"
+    again, repeated = tell(state, *[AcquireLock("db", "ann", 1_000)] * 2)
+    assert repeated.fence == again.fence > lost.fence
+
+
+def test_locks_of_a_restored_cluster_leave_job_ids_alone() -> None:
+    state = restored("01", NOW_MS)
+    before = state.next_job_id
+    assert tokens(state)[0] == NOW_MS * 1000
+    assert state.next_job_id == before < 10**12

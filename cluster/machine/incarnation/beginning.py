@@ -13,13 +13,30 @@ from cluster.machine.commands import BeginLife
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, Result
 from cluster.machine.state import State
+from cluster.machine.whole_cluster import BeginFencedLife
 
 
 @reduces(BeginLife)
 def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
     """Once: a leader that fails may leave it to the next one to say it again."""
-    if not state.awaits_life:
-        return DONE
+    if state.awaits_life:
+        _skip_numbers(state, command)
+        state.attempts_from += command.counts
+    return DONE
+
+
+@reduces(BeginFencedLife)
+def begin_fenced_life(state: State, command: BeginFencedLife, effects: Effects) -> Result:
+    """As `begin_life`. Whatever the command says, no fencing token goes back."""
+    if state.awaits_life:
+        _skip_numbers(state, command)
+        state.attempts_from = max(state.attempts_from + 1, command.attempts_from)
+        lowest = max(state.next_token, state.next_job_id)
+        state.tokens_from = state.next_token = max(lowest, command.tokens_from)
+    return DONE
+
+
+def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:
     state.awaits_life = False
     state.next_job_id += command.ids
     state.next_worker_id += command.ids
@@ -31,4 +48,3 @@ def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
     for table in state.tables.standalone.values():
         if isinstance(table, NamedRows):
             table.skip_versions(command.counts)
-    return DONE

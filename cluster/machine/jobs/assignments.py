@@ -154,8 +154,8 @@ class _Watch:
 def _start(state: State, job: Job, worker_id: int, watch: _Watch) -> None:
     """Begin the next attempt of a job."""
     job.state = ASSIGN[job.state]
-    if job.id < state.first_own_id and job.attempt < state.counts_from:
-        job.attempt = state.counts_from
+    if job.id < state.first_own_id and job.attempt < state.attempts_from:
+        job.attempt = state.attempts_from
     job.attempt += 1
     job.worker_id = worker_id
     state.tables.workers[worker_id].running[job.id] = job.attempt

@@ -15,13 +15,14 @@ import msgspec
 from cluster.machine.base.records import lists, lists_by_weight
 from cluster.machine.base.registry import RecordTable, Table
 from cluster.machine.jobs.storage.columns import job_columns, weight
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.schedules.snapshot import schedule_entry
 from cluster.machine.schedules.snapshot import weight as schedules_weight
 from cluster.machine.snapshot.blocks import block_entry
 from cluster.machine.snapshot.format import (
     BODIES,
     FORMAT,
+    HEADER_FIELDS_BEFORE_ISOLATION,
     PACKED,
     SECTIONS,
     Header,
@@ -99,13 +100,15 @@ def _block_weight(some: Sequence[Block]) -> int:
     return sum([len(block.payloads) + 5 * len(block.ends) for block in some])
 
 
-def _header(state: State) -> Header:
-    return Header(
+def _header(state: State) -> tuple[object, ...]:
+    header = Header(
         FORMAT, state.now_ms, state.epoch, state.digest, state.next_job_id,
         state.next_worker_id, state.next_schedule_id, state.totals, state.releases, state.missed,
         state.level, state.awaits_life, state.counts_from, state.first_own_id, state.setbacks,
-        state.leaps, state.version_gone,
+        state.leaps, state.version_gone, state.attempts_from, state.tokens_from, state.next_token,
     )  # fmt: skip
+    fields = msgspec.structs.astuple(header)
+    return fields if state.level >= ISOLATION else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
 
 
 def load(chunks: Iterable[bytes], highest_level: int = HIGHEST_LEVEL) -> State:

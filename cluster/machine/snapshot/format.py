@@ -50,6 +50,13 @@ class Header(Struct, array_like=True, gc=False):
     setbacks: int = 0
     leaps: tuple[Leap, ...] = ()
     version_gone: int = 0
+    # Written from level ISOLATION on:
+    attempts_from: int = 0  # 0: the same as `counts_from`
+    tokens_from: int = 0
+    next_token: int = 0
+
+
+HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
 
 
 class BlockEntry(Struct, array_like=True, gc=False):

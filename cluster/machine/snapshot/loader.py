@@ -118,6 +118,8 @@ class Loader:
         state.counts_from, state.first_own_id = header.counts_from, header.first_own_id
         state.setbacks, state.leaps = header.setbacks, header.leaps
         state.version_gone = header.version_gone
+        state.attempts_from = header.attempts_from or header.counts_from
+        state.tokens_from, state.next_token = header.tokens_from, header.next_token
         state.timers.wheel.advance(state.now_ms)  # empty so far, and costly to make anew
 
     def _queues(self, names: list[str]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 CHECKPOINT_BYTES_MAX = 16 * 1024
 COUNT_MAX = (1 << 31) - 1
-# A restore skips at least this many attempt numbers, so a higher number is no count of attempts.
+# After a restore, the attempts of the restored jobs have higher numbers than this.
 ATTEMPTS_SKIPPED_MIN = 100
 DEPENDENCIES_MAX = 1_000
 KEYS_MAX = 10
