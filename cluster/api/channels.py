@@ -171,6 +171,7 @@ async def delete_channel(call: Call[None, Query]) -> None:
     "/v1/channels/{name}/test",
     "Send a message to see whether it arrives",
     need=OPERATE_TENANT,
+    once=True,
     problems=("unknown_channel",),
 )
 async def test_channel(call: Call[Empty, Query]) -> DeliveryView:

@@ -92,6 +92,7 @@ KINDS: dict[str, Kind] = {
     "not_cancellable": Kind(409, "The job has ended already"),
     "not_retryable": Kind(409, "The job has not failed"),
     "conflict": Kind(409, "It exists already"),
+    "already_applied": Kind(409, "A request with this idempotency key has been processed"),
     "in_use": Kind(409, "Something still needs it"),
     "ended": Kind(409, "The schedule has ended"),
     "answered": Kind(409, "Somebody has answered already"),

@@ -17,10 +17,11 @@ from cluster.api.access.decryption import plain
 from cluster.api.access.rights import READ, READ_PAYLOADS, SUBMIT
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.archives import DoneError, NotHereError
 from cluster.api.jobs.intake import definition_payload, group_of
 from cluster.api.jobs.lookup import find_job, page, parse_job_id
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, REPLAYED, ids_of, request_key, submit
+from cluster.api.jobs.submission import IDEMPOTENCY_KEY, ids_of, request_key, submit
 from cluster.api.nodes.stats import stats_of
 from cluster.api.render import NULL, time_field, worker_text
 from cluster.api.routing import Call, Query, ReadQuery, Routes, respond

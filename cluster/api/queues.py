@@ -166,6 +166,7 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     "/v1/queues/{name}/purge",
     "Cancel what is pending in a queue",
     need=OPERATE_QUEUE,
+    once=True,
     patience_s=MANY_PATIENCE_S,
 )
 async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:

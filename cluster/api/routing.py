@@ -27,7 +27,9 @@ from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import BodyDecoder, encode_json
 from cluster.api.http.consistency import of_leader
+from cluster.api.http.idempotency import Answers
 from cluster.api.http.queries import check_places, decode_query
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 B = TypeVar("B")
 Q = TypeVar("Q")
@@ -126,6 +128,14 @@ class Header:
     kind: Any = str  # its type, with its limits
 
 
+ONCE_KEY = Header(
+    "Idempotency-Key",
+    "A text of your choice. For a day, a request that is repeated with it has no further effect. "
+    "It gets the first answer again, or 409 `already_applied` if the leader has changed since.",
+    Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX, pattern=PRINTABLE)],
+)
+
+
 @dataclass(frozen=True)
 class Also:
     """A success beside the one of the row: another status, or another body with the same."""
@@ -168,6 +178,9 @@ class Endpoint:
     often: bool = False  # so much asked for that it is compared before paths like it
     past: bool = False  # tells of finished jobs, and whether some are lacking
     hands_over: bool = False  # ends leadership itself, so the old leader's answer is waited for
+    # Whether the request would do harm if it ran twice, so that its Idempotency-Key must prevent
+    # that; or a function of the body that says so. Submissions handle their keys themselves.
+    once: bool | Callable[[Any], bool] = False
     problems: tuple[str, ...] = ()  # codes worth documenting
 
     @property
@@ -237,6 +250,10 @@ class Routes:
                 said["query"] = ReadQuery
             if method == "POST" and "{" in path and said["body"] is not None:
                 said.setdefault("body_optional", not _has_required(said["body"]))
+            if said.get("once"):
+                said["headers"] = (*said.get("headers", ()), ONCE_KEY)
+                repeats = ("idempotency_mismatch", "already_applied")
+                said["problems"] = (*said.get("problems", ()), *repeats)
             self._rows.append(Endpoint(method, path, handler, summary, self._tag, need, **said))
             return handler
 
@@ -337,12 +354,26 @@ class Served:
         call = Call(self._services, request, raw, body, query)
         if endpoint.by_leader:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
-            answer = await of_leader(call.proof, partial(endpoint.handler, call))
+            handler: Callable[[Any], Awaitable[Any]] = (
+                self._once if endpoint.once else endpoint.handler
+            )
+            answer = await of_leader(call.proof, partial(handler, call))
         else:
             answer = await endpoint.handler(call)
         if _is_response(type(answer)):
             return answer  # type: ignore[no-any-return]
         return respond(answer, endpoint.status)
+
+    async def _once(self, call: Call[Any, Any]) -> web.Response:
+        endpoint = self.endpoint
+
+        async def handle() -> web.Response:
+            answer = await endpoint.handler(call)
+            return answer if _is_response(type(answer)) else respond(answer, endpoint.status)
+
+        if callable(endpoint.once) and not endpoint.once(call.body):
+            return await handle()
+        return await call.kept(Answers).once(self._services, call.request, call.raw, handle)
 
     async def _read(self, request: web.Request) -> bytes:
         """The body. One that is too long is refused before it has come, if it tells its length."""

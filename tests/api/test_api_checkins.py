@@ -175,7 +175,7 @@ async def test_who_has_all_that_there_may_be_hears_what_to_do(
     monkeypatch.setattr(Checkins, "rows_share", 1)
     await made(api)
     answer = await api("PUT", "/v1/checkins/other", HOURLY)
-    assert answer.json["detail"].endswith("delete one first")
+    assert answer.json["detail"].endswith("Delete one first.")
 
 
 async def test_its_address_is_all_that_it_takes(api: Api) -> None:

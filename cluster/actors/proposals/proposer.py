@@ -17,6 +17,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.proposals.request_marks import REQUEST_MARK
 from cluster.actors.proposals.signing import SIGNER, signed
 from cluster.actors.services import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
@@ -157,6 +158,14 @@ class Proposer:
         self._added()
 
     def _put(self, waiting: Waiting) -> None:
+        mark = REQUEST_MARK.get()
+        if mark is not None and mark.command is not None:
+            first, mark.command = _encoded([(mark.command, None)], waiting.deadline), None
+            if waiting.late is None:
+                raws, callers = first.raws + waiting.raws, first.callers + waiting.callers
+                waiting = Waiting(None, raws, callers, first.size + waiting.size, waiting.deadline)
+            else:
+                self._put(first)
         self._queue.append(waiting)
         self._queue_bytes += waiting.size
 

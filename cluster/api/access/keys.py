@@ -209,7 +209,15 @@ def _tenant(request: KeyRequest) -> str:
     return own or asked
 
 
-@routes.add("POST", "/v1/keys", "Make a key", need=ADMIN_TENANT, status=201, problems=("conflict",))
+@routes.add(
+    "POST",
+    "/v1/keys",
+    "Make a key",
+    need=ADMIN_TENANT,
+    once=True,
+    status=201,
+    problems=("conflict",),
+)
 async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     services, request = call.services, call.body
     require_on(services)
@@ -240,6 +248,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     "/v1/keys/{key_id}/rotate",
     "Give a key another secret; the one before stays good for a while",
     need=ADMIN_TENANT,
+    once=True,
     problems=("conflict",),
 )
 async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:

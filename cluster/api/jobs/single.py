@@ -16,6 +16,7 @@ from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, outcome_unknown, refusal
 from cluster.api.http.client_left import while_connected
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import DoneError, NotHereError
 from cluster.api.jobs.intake import (
@@ -45,7 +46,6 @@ from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
     NO_ROOM,
-    REPLAYED,
     RequestKey,
     ids_of,
     propose,
@@ -271,6 +271,7 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     "/v1/jobs/{job_id}/retry",
     "Run a failed job again, optionally changed",
     need=SUBMIT_QUEUE,
+    once=True,
     answer=wire.JobView,
     headers=(ASKED,),
     tells=(UNDO,),

@@ -19,6 +19,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.queues import apart, request_key_of
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, refusal
+from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.keys import Said, beside_jobs
 from cluster.api.jobs.links import submit_linked
@@ -40,7 +41,6 @@ from cluster.machine.jobs.links.requests import LinkedGroup
 from cluster.machine.levels import COMMAND_LEVELS, RELAYS
 from cluster.machine.results import Rejected, Result, Submitted
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
-from quorate.wire.parsing.labels import is_printable
 
 IDEMPOTENCY_KEY = Header(
     "Idempotency-Key",
@@ -61,7 +61,6 @@ KEY_NUMBER = Header(
     Annotated[int, Meta(ge=0, lt=2**53)],
 )
 PREFER = Header("Prefer", "`return=minimal` answers first and last id instead of every one.")
-REPLAYED = {"Idempotency-Replayed": "true"}
 
 
 class RequestKey(NamedTuple):
@@ -95,13 +94,9 @@ _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 def request_key(request: web.Request, raw: bytes, services: Services) -> RequestKey:
     """The request's idempotency key. Raises ProblemError when a header is malformed."""
-    key, ttl_ms = request.headers.get("Idempotency-Key"), _ttl_ms(request, services)
-    if key is None:
+    ttl_ms, key = _ttl_ms(request, services), idempotency_key(request)
+    if not key:
         return NO_KEY
-    if not 0 < len(key) <= KEY_CHARACTERS_MAX or not is_printable(key):
-        raise ProblemError(
-            "validation", f"Idempotency-Key takes 1 to {KEY_CHARACTERS_MAX} printable characters"
-        )
     number = request.headers.get(KEY_NUMBER.name)
     if number is not None:
         return _numbered(key, number, ttl_ms, services)

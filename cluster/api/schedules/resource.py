@@ -18,9 +18,10 @@ from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import refusal
 from cluster.api.http.codec import BodyDecoder
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import beginning, fitting_answers
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, REPLAYED, RequestKey, propose, request_key
+from cluster.api.jobs.submission import IDEMPOTENCY_KEY, RequestKey, propose, request_key
 from cluster.api.routing import Also, Call, Empty, Header, Query, Routes, respond
 from cluster.api.schedules.intake import needs_final_id, plan_of, schedule_request
 from cluster.api.schedules.links import opened

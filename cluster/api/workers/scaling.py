@@ -133,6 +133,7 @@ def _why(need: Need, counted_in: Mapping[str, str]) -> str:
     "/v1/workers/release",
     "Let some workers of a pool finish and leave: those that lose least",
     need=LEAVE,
+    once=lambda body: body.keep is None,
     problems=("unknown_pool", "ambiguous_pool"),
 )
 async def release_workers(call: Call[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:

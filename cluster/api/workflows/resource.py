@@ -18,6 +18,7 @@ from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.client_left import while_connected
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.links import require_links
@@ -25,7 +26,6 @@ from cluster.api.jobs.lookup import decode_cursor, encode_cursor, find_job
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    REPLAYED,
     propose,
     recall_full,
     request_key,
@@ -201,6 +201,7 @@ async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     "/v1/workflows/{workflow_id}/retry",
     "Run again what did not complete, and what depends on it",
     need=SUBMIT_QUEUE,
+    once=True,
     problems=("conflict",),
 )
 async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:

@@ -139,6 +139,7 @@ async def _dealt(
     "/v1/dlq/replay",
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
+    once=True,
     patience_s=MANY_PATIENCE_S,
 )
 async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
@@ -163,6 +164,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     "/v1/dlq/purge",
     "Forget dead letters; their history stays",
     need=OPERATE_QUEUE,
+    once=True,
     patience_s=MANY_PATIENCE_S,
 )
 async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:

@@ -16,6 +16,7 @@ from cluster.actors.slices import Slices
 from cluster.api.access.rights import SUBMIT_JOBS
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import refusals, wanted_by
 from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.keys import Said
@@ -28,7 +29,6 @@ from cluster.api.jobs.submission import (
     KEY_NUMBER,
     KEY_TTL,
     PREFER,
-    REPLAYED,
     WholeKey,
     ids_of,
     recall,

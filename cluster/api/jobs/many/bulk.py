@@ -102,7 +102,12 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
 
 
 @routes.add(
-    "POST", "/v1/jobs/cancel", "Cancel many jobs", need=SUBMIT_QUEUE, patience_s=MANY_PATIENCE_S
+    "POST",
+    "/v1/jobs/cancel",
+    "Cancel many jobs",
+    need=SUBMIT_QUEUE,
+    once=lambda body: body.filter is not None,
+    patience_s=MANY_PATIENCE_S,
 )
 async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
@@ -123,6 +128,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     "/v1/jobs/retry",
     "Run many failed jobs again",
     need=SUBMIT_QUEUE,
+    once=True,
     patience_s=MANY_PATIENCE_S,
 )
 async def retry_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:

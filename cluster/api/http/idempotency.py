@@ -1,0 +1,151 @@
+"""`Idempotency-Key` for the routes that do not submit jobs, but would do harm if they ran twice.
+
+Submissions keep their answer, a few ids, in the replicated state. The answers of these routes may
+hold payloads or a new access key, so the log gets only the idempotency key, and the answer stays in
+the memory of the leader that gave it. A repeated request gets that answer again. If the answer is
+gone, for example after a change of leader, the request is refused with `already_applied`. In
+neither case does it take effect a second time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import zlib
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from aiohttp import web
+
+from cluster.actors.proposals.request_marks import REQUEST_MARK, RequestMark
+from cluster.actors.services import Services
+from cluster.api.access.principals import WHO
+from cluster.api.errors import KINDS, ProblemError, problem_of, refusal
+from cluster.machine.commands import SubmitJobs
+from cluster.machine.jobs.keys.unique import find_request
+from cluster.machine.results import Rejected
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
+from quorate.wire.parsing.labels import is_printable
+
+REPLAYED = {"Idempotency-Replayed": "true"}
+ANSWERS_BYTES_MAX = 16 << 20  # of all answers that are kept; the oldest are forgotten first
+ENTRY_BYTES = 600  # of one, beside its body
+REFUSED, UNKNOWN = 0, 1  # in place of the status of a request that has no answer to repeat
+
+
+def idempotency_key(request: web.Request) -> str:
+    """The request's key, or "" if it has none. Raises ProblemError for a malformed one."""
+    key = request.headers.get("Idempotency-Key")
+    if key is not None and not (0 < len(key) <= KEY_CHARACTERS_MAX and is_printable(key)):
+        raise ProblemError(
+            "validation", f"Idempotency-Key takes 1 to {KEY_CHARACTERS_MAX} printable characters"
+        )
+    return key or ""
+
+
+class _Answer(NamedTuple):
+    """What became of a request that proposed a command or got an answer."""
+
+    fingerprint: int
+    expires_ms: int
+    status: int = UNKNOWN
+    headers: tuple[tuple[str, str], ...] = ()
+    body: bytes = b""
+
+
+class Answers:
+    """The requests with an idempotency key that this node is answering, or has answered lately."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, asyncio.Event] = {}
+        self._kept: dict[str, _Answer] = {}  # the oldest first
+        self._bytes = 0
+
+    async def once(
+        self,
+        services: Services,
+        request: web.Request,
+        body: bytes,
+        handle: Callable[[], Awaitable[web.Response]],
+    ) -> web.Response:
+        """The answer of `handle`, unless a request with the same key has been handled before."""
+        if not (given := idempotency_key(request)):
+            return await handle()
+        scope = "\n".join((WHO.get().id, request.path, given))
+        key = "\x1f" + hashlib.sha256(scope.encode(errors="replace")).hexdigest()[:32]
+        while (running := self._running.get(key)) is not None:
+            await running.wait()
+        fingerprint = zlib.crc32(body, zlib.crc32(request.rel_url.raw_query_string.encode()))
+        ttl_ms = round(services.settings.idempotency_ttl_seconds * 1000)
+        mark = SubmitJobs([], key, fingerprint, ttl_ms)
+        self._running[key] = asyncio.Event()
+        try:
+            earlier = await self._earlier_answer(services, mark)
+            return await self._handle(services, mark, handle) if earlier is None else earlier
+        finally:
+            self._running.pop(key).set()
+
+    async def _handle(
+        self, services: Services, mark: SubmitJobs, handle: Callable[[], Awaitable[web.Response]]
+    ) -> web.Response:
+        key = mark.request_key
+        outcome = _Answer(mark.fingerprint, services.clock.now_ms() + mark.request_ttl_ms)
+        pending = RequestMark(mark)
+        token = REQUEST_MARK.set(pending)
+        try:
+            answer = await handle()
+        except BaseException as error:
+            if pending.command is None:
+                self._keep(key, outcome._replace(status=REFUSED if _is_refusal(error) else UNKNOWN))
+            raise
+        else:
+            text = answer.body if isinstance(answer.body, bytes) else b""
+            headers = tuple(answer.headers.items())
+            self._keep(key, outcome._replace(status=answer.status, headers=headers, body=text))
+            return answer
+        finally:
+            pending.command = None
+            REQUEST_MARK.reset(token)
+
+    async def _earlier_answer(self, services: Services, mark: SubmitJobs) -> web.Response | None:
+        """None if the request is to be handled. Raises ProblemError if it must not be, and there is
+        no answer to repeat."""
+        kept = self._kept.get(mark.request_key)
+        if kept is not None and kept.expires_ms > services.clock.now_ms():
+            if kept.fingerprint != mark.fingerprint:
+                raise refusal(Rejected.KEY_MISMATCH)
+            if kept.status == REFUSED:
+                return None
+            if kept.status != UNKNOWN:
+                headers = dict(kept.headers) | REPLAYED
+                return web.Response(status=kept.status, headers=headers, body=kept.body)
+            # The earlier entry may still be on its way. It is settled once a later one is applied.
+            await services.proposer.propose(SubmitJobs([]))
+        recorded = find_request(services.raft.state, mark)
+        if isinstance(recorded, Rejected):
+            raise refusal(recorded)
+        if recorded is not None:
+            raise ProblemError(
+                "already_applied",
+                "An earlier request with this Idempotency-Key has been processed, wholly or in "
+                "part, and its answer is no longer available. Nothing was done again. Read the "
+                "current state, and use a new key if something is left to do.",
+            )
+        return None
+
+    def _keep(self, key: str, answer: _Answer) -> None:
+        self._forget(key)
+        self._kept[key] = answer
+        self._bytes += ENTRY_BYTES + len(answer.body)
+        while self._bytes > ANSWERS_BYTES_MAX:
+            self._forget(next(iter(self._kept)))
+
+    def _forget(self, key: str) -> None:
+        if (answer := self._kept.pop(key, None)) is not None:
+            self._bytes -= ENTRY_BYTES + len(answer.body)
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Whether the state machine, or the handler, has refused the request, so nothing changed."""
+    problem = problem_of(error)
+    return problem is not None and KINDS[problem.code].status < 500
