@@ -1,0 +1,464 @@
+"""A request that succeeds for every route of the OpenAPI document.
+
+A route without an entry in `EXAMPLES` gets its body from `route_bodies`, or else the smallest one
+that its schema allows. What its path names is made first: see `_subject_of`.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+from conformance_site import Answer, Caller
+from route_bodies import BODIES
+
+from cluster.api.access.principals import Principal
+from cluster.api.access.rights import ROLES
+from cluster.api.openapi import build_document
+from cluster.api.table import TABLE
+
+Names = dict[str, Any]  # values for the `{placeholders}` of a path and of a body
+Subject = Callable[[Caller], Awaitable[Names]]
+Pointer = tuple[str | int, ...]
+
+FAR = {"every_seconds": 86_400 * 365}
+JOB = {"name": "t", "queue": "{queue}"}
+QUESTION = {"text": "ok?", "schema": {"enum": ["yes", "no"]}}
+HOOK_SECRET = "x" * 16
+
+
+@cache
+def document() -> dict[str, Any]:
+    return build_document(TABLE, "0")
+
+
+def routes(*methods: str) -> list[str]:
+    """Such as `POST /v1/jobs`."""
+    paths = document()["paths"]
+    return [f"{m} {path}" for path in paths for m in methods if m.lower() in paths[path]]
+
+
+def writes() -> list[str]:
+    return routes("POST", "PUT", "PATCH", "DELETE")
+
+
+def operation(route: str) -> dict[str, Any]:
+    method, path = route.split()
+    return document()["paths"][path][method.lower()]
+
+
+def is_for_tenants(route: str) -> bool:
+    """Whether the admin of a tenant may use the route."""
+    admin = Principal("k", "k", "admin", ROLES["admin"], True, frozenset({"t.*"}))
+    (row,) = (row for row in TABLE if f"{row.method} {row.path}" == route)
+    return row.need.is_open or admin._replace(tenant="t", prefix="t.").may(row.need)
+
+
+# -- the things that requests are about ----------------------------------------------------------
+
+
+async def nothing(caller: Caller) -> Names:
+    return {}
+
+
+async def pending_job(caller: Caller, **fields: Any) -> Names:
+    task = caller.new_name()
+    job = {"name": task, "queue": caller.queue, "tags": ["all"], **fields}
+    return {"task": task, "job_id": (await caller.must("POST", "/v1/jobs", job))["job_id"]}
+
+
+async def worker(caller: Caller, task: str = "idle") -> Names:
+    offer = {"queues": [caller.queue], "tasks": [task], "labels": {"pool": f"pool-{task}"}}
+    return {"worker_id": (await caller.must("POST", "/v1/workers", offer))["worker_id"]}
+
+
+async def _taken(caller: Caller, task: str) -> Names:
+    names = await worker(caller, task)
+    polled = await caller.must("POST", f"/v1/workers/{names['worker_id']}/poll", {"wait": 20})
+    (job,) = polled["jobs"]
+    return names | {"job_id": job["job_id"], "attempt": job["attempt"]}
+
+
+async def running_job(caller: Caller, **fields: Any) -> Names:
+    return await _taken(caller, (await pending_job(caller, **fields))["task"])
+
+
+async def _failed(caller: Caller, names: Names) -> Names:
+    failure = {"attempt": names["attempt"], "error": "e", "retryable": False}
+    await caller.must("PUT", f"/v1/jobs/{names['job_id']}/fail", failure)
+    return names
+
+
+async def dead_job(caller: Caller) -> Names:
+    return await _failed(caller, await running_job(caller))
+
+
+async def keyed_job(caller: Caller) -> Names:
+    return await running_job(caller, keys={"api": "x"}, costs={"api": 2})
+
+
+async def workflow(caller: Caller) -> Names:
+    task = caller.new_name()
+    flow = {"name": "w", "steps": [{"id": "a", "name": task, "queue": caller.queue}]}
+    return {"task": task, "workflow_id": (await caller.must("POST", "/v1/workflows", flow))["id"]}
+
+
+async def failed_workflow(caller: Caller) -> Names:
+    names = await workflow(caller)
+    return names | await _failed(caller, await _taken(caller, names["task"]))
+
+
+async def question(caller: Caller) -> Names:
+    names = await running_job(caller)
+    move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION}, names)
+    moved = await caller.must("POST", "/v1/steps", {"moves": [move]})
+    assert not moved["moves"][0].get("code"), moved
+    listed = await caller.must("GET", "/v1/questions?limit=1000")
+    (asked,) = (each for each in listed["items"] if each["job_id"] == names["job_id"])
+    row = caller.site.node.raft.state.tables.functions.questions.find(int(asked["id"]))
+    return names | {"question_id": asked["id"], "link": f"{row.id}-{row.secret}"}
+
+
+async def undo_entry(caller: Caller) -> Names:
+    chosen = {"ids": [(await pending_job(caller))["job_id"]]}
+    return {"undo_id": (await caller.must("POST", "/v1/jobs/cancel", chosen))["undo"]}
+
+
+async def access_key(caller: Caller) -> Names:
+    made = await caller.must("POST", "/v1/keys", {"name": "k", "role": "viewer"})
+    return {"key_id": made["id"]}
+
+
+async def old_schedule(caller: Caller) -> Names:
+    name = caller.new_name()
+    yearly = {"name": "t", "queue": caller.queue, "schedule": "0 0 29 2 *"}
+    await caller.must("PUT", f"/v1/schedules/{name}", yearly)
+    return {"schedule_id": name}
+
+
+async def backfill(caller: Caller) -> Names:
+    begun = await prepared("POST /v1/schedules/{schedule_id}/backfill", caller)
+    return begun.names | {"backfill_id": (await begun.send(caller)).json["id"]}
+
+
+async def held_lock(caller: Caller) -> Names:
+    name = caller.new_name()
+    await caller.must("POST", f"/v1/locks/{name}", {"owner": "o", "ttl_seconds": 600})
+    return {"name": name}
+
+
+async def own_queue(caller: Caller) -> Names:
+    return await pending_job(caller) | {"name": caller.queue}
+
+
+async def other_queue(caller: Caller) -> Names:
+    """A queue that can be paused without holding up the jobs of other examples."""
+    return {"name": caller.new_name()}
+
+
+async def checkin(caller: Caller) -> Names:
+    name = caller.new_name()
+    made = await caller.must("PUT", f"/v1/checkins/{name}", FAR)
+    *_, name, secret = made["path"].split("/")
+    return {"name": name, "secret": secret, "ending": "fail"}
+
+
+async def hook(caller: Caller) -> Names:
+    names = await stored("/v1/hooks/{name}")(caller)
+    return {"name": f"{caller.tenant}.{names['name']}".lstrip(".")}
+
+
+async def pool(caller: Caller) -> Names:
+    for _ in range(2):
+        await worker(caller, "pooled")
+    return {}
+
+
+async def tagged_template(caller: Caller) -> Names:
+    tagged = await prepared("PUT /v1/templates/{name}/tags/{tag}", caller)
+    await tagged.send(caller)
+    return tagged.names
+
+
+def stored(path: str) -> Subject:
+    """What a PUT of this path makes."""
+
+    async def make(caller: Caller) -> Names:
+        request = await prepared(f"PUT {path}", caller)
+        await caller.must(request.method, request.path, request.body)
+        return request.names
+
+    return make
+
+
+BY_PLACEHOLDER: dict[str, Subject] = {
+    "backfill_id": backfill, "job_id": pending_job, "worker_id": worker, "workflow_id": workflow,
+    "question_id": question, "link": question, "undo_id": undo_entry, "key_id": access_key,
+    "secret": checkin,
+}  # fmt: skip
+
+
+def _subject_of(route: str) -> Subject:
+    """What a route is about, by the placeholders of its path. A resource that is stored by name
+    needs no entry anywhere: it is made by its own PUT."""
+    method, path = route.split()
+    for placeholder, subject in BY_PLACEHOLDER.items():
+        if f"{{{placeholder}}}" in path:
+            return subject
+    resource = re.match(r"[^{]*\{\w+\}", path)
+    if resource and f"PUT {resource[0]}" in writes() and route != f"PUT {resource[0]}":
+        return stored(resource[0])
+    return nothing
+
+
+# -- the requests --------------------------------------------------------------------------------
+
+
+class Example(NamedTuple):
+    """`variants` are further bodies, with parts that the schema alone does not lead to."""
+
+    subject: Subject | None = None
+    body: Any = None
+    variants: tuple[Any, ...] = ()
+    query: str = ""
+    headers: dict[str, str] = {}  # noqa: RUF012
+
+
+ATTEMPT = {"attempt": "{attempt}"}
+MOVE = {"job_id": "{job_id}", **ATTEMPT, "number": 1, "name": "step"}
+ALL = {"filter": {"tag": "all"}}
+LINKED = {"on_failure": JOB, "locks": ["l"], "keys": {"api": "x"}, "description": "d"}
+FLOW = {"name": "w", "steps": [{"id": "a", **JOB}]}
+FLOWS = (
+    {"name": "w", "steps": [{"id": "a", **JOB, "each": ["item"]}]},
+    {"name": "w", "steps": [{"id": "a", "wait_for": {"event": "never"}}, {"id": "b", **JOB}]},
+    {"name": "w", "steps": [{"id": "a", "workflow": [{"id": "b", **JOB}]}]},
+)
+EXAMPLES: dict[str, Example] = {
+    "POST /v1/jobs": Example(body=JOB, variants=({**JOB, "unique_key": "{name}", **LINKED},)),
+    "POST /v1/jobs/batch": Example(body={"jobs": [JOB]}),
+    "POST /v1/jobs/cancel": Example(pending_job, ALL),
+    "POST /v1/jobs/retry": Example(dead_job, ALL),
+    "POST /v1/jobs/status": Example(pending_job, ALL),
+    "POST /v1/jobs/clone": Example(dead_job, {"filter": {"tag": "all", "status": "failed"}}),
+    "POST /v1/jobs/{job_id}/retry": Example(dead_job, {}),
+    "POST /v1/jobs/{job_id}/clone": Example(dead_job, {}),
+    "POST /v1/dlq/replay": Example(dead_job),
+    "POST /v1/dlq/purge": Example(dead_job),
+    "PUT /v1/jobs/{job_id}/complete": Example(running_job, ATTEMPT),
+    "PUT /v1/jobs/{job_id}/fail": Example(running_job, {**ATTEMPT, "error": "e"}),
+    "PUT /v1/jobs/{job_id}/progress": Example(running_job, {**ATTEMPT, "fraction": 0.5}),
+    "PUT /v1/jobs/{job_id}/checkpoint": Example(running_job, {**ATTEMPT, "checkpoint": "c"}),
+    "PUT /v1/jobs/{job_id}/release": Example(running_job, ATTEMPT),
+    "PUT /v1/jobs/{job_id}/log": Example(running_job, {**ATTEMPT, "text": "a line"}),
+    "PUT /v1/jobs/{job_id}/pieces": Example(running_job, {**ATTEMPT, "pieces": ["a word"]}),
+    "PUT /v1/jobs/{job_id}/used": Example(keyed_job, {**ATTEMPT, "used": {"api": 1}}),
+    "PUT /v1/jobs/{job_id}/waits": Example(running_job, {**ATTEMPT, "lock": "l"}),
+    "POST /v1/jobs/{job_id}/secrets": Example(running_job, ATTEMPT),
+    "POST /v1/steps": Example(
+        running_job,
+        {"moves": [{**MOVE, "kind": "completed", "value": 1}]},
+        (
+            {"moves": [{**MOVE, "kind": "again", "value": 1}]},
+            {"moves": [{**MOVE, "kind": "wait", "wait": 1, "events": ["never"]}]},
+            {"moves": [{**MOVE, "kind": "wait", "wait": 1, "question": QUESTION}]},
+            *(
+                {"moves": [{**MOVE, "kind": "call", "wait": 1, "value": call}]}
+                for call in (
+                    {"job": {**JOB, "payload": "p"}},
+                    {"job": {**JOB, "on_failure": {**JOB, "payload": {}}}},
+                    {"job": JOB, "undo": {**JOB, "payload": {}}},
+                )
+            ),
+        ),
+    ),
+    "POST /v1/store/jobs": Example(running_job, {"job_ids": ["{job_id}"]}),
+    "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),
+    "POST /v1/workers/release": Example(pool, {"pool": "pool-pooled", "count": 1}),
+    "POST /v1/workflows": Example(body=FLOW, variants=FLOWS),
+    "POST /v1/workflows/{workflow_id}/retry": Example(failed_workflow),
+    "POST /v1/schedules": Example(body=JOB | FAR),
+    "PUT /v1/schedules/{schedule_id}": Example(body=JOB | FAR, variants=(JOB | FAR | LINKED,)),
+    "POST /v1/schedules/{schedule_id}/trigger": Example(body={"overlap": "allow_all"}),
+    "POST /v1/schedules/{schedule_id}/backfill": Example(
+        old_schedule, {"from": "2000-01-01T00:00:00Z", "to": "2025-01-01T00:00:00Z", "per_minute": 1}
+    ),
+    "PUT /v1/templates/{name}": Example(
+        body={"job": JOB}, variants=({"schedule": JOB | FAR}, {"workflow": FLOW})
+    ),
+    "DELETE /v1/templates/{name}/tags/{tag}": Example(tagged_template),
+    "PUT /v1/rules/{name}": Example(
+        body={"event": "{name}", "job": JOB},
+        variants=({"event": "{name}", "job": JOB, "when": [{"op": "==", "value": "b"}]},),
+    ),
+    "POST /v1/events/{name}": Example(stored("/v1/rules/{name}"), {"payload": "p"}),
+    "PUT /v1/hooks/{name}": Example(body={"sender": "token", "secret": HOOK_SECRET, "job": JOB}),
+    "POST /v1/hooks/{name}": Example(hook, {"body": "b"}, headers={"X-Gitlab-Token": HOOK_SECRET}),
+    "POST /v1/checkins/{name}/{secret}": Example(body={"body": "b"}),
+    "POST /v1/checkins/{name}/{secret}/{ending}": Example(body={"body": "b"}),
+    "PUT /v1/alerts/{name}": Example(body={"watch": "waiting", "limit": 10**6, "queue": "{queue}"}),
+    "POST /v1/locks/{name}": Example(nothing, {"owner": "o", "ttl_seconds": 600}),
+    "PUT /v1/locks/{name}": Example(held_lock),
+    "PATCH /v1/locks/{name}": Example(nothing),
+    "DELETE /v1/locks/{name}": Example(held_lock, query="?owner=o"),
+    "PATCH /v1/queues/{name}": Example(other_queue, {"paused": True, "concurrency": 5}),
+    "POST /v1/queues/{name}/pause": Example(other_queue),
+    "POST /v1/queues/{name}/purge": Example(own_queue),
+}  # fmt: skip
+# Routes that no check sends, and why.
+NOT_SENT: dict[str, str] = {
+    "POST /v1/access/init": "It works once, and every check has used it to open its cluster.",
+    "POST /v1/access/login": "It needs an identity provider; see test_api_sign_on.",
+    "POST /v1/channels/{name}/test": "It would send a message to a host outside of the test.",
+}
+
+
+class Prepared(NamedTuple):
+    """A request whose subject exists."""
+
+    route: str
+    method: str
+    path: str
+    body: Any
+    headers: dict[str, str]
+    names: Names
+
+    async def send(self, caller: Caller, **headers: str) -> Answer:
+        more = {name.replace("_", "-"): value for name, value in headers.items()}
+        return await caller.request(self.method, self.path, self.body, self.headers | more)
+
+
+def tenant_writes() -> list[str]:
+    return [route for route in writes() if route not in NOT_SENT and is_for_tenants(route)]
+
+
+def bodies(route: str) -> list[Any]:
+    """The example and its variants, with their placeholders."""
+    example, schema = EXAMPLES.get(route, Example()), body_schema(route)
+    usual = BODIES.get(route, None if schema is None else smallest(schema))
+    return [usual if example.body is None else example.body, *example.variants]
+
+
+async def prepared(route: str, owner: Caller, body: Any = None) -> Prepared:
+    """`owner` makes the subject. Without a `body` it is the one of the example."""
+    method, path = route.split()
+    example = EXAMPLES.get(route, Example())
+    names = {name: owner.new_name() for name in ("name", *re.findall(r"\{(\w+)\}", path))}
+    names |= {"queue": owner.queue} | await (example.subject or _subject_of(route))(owner)
+    body = _filled(bodies(route)[0] if body is None else body, names)
+    path = path.format(**names) + example.query
+    return Prepared(route, method, path, body, example.headers, names)
+
+
+async def use_everything(caller: Caller) -> list[Prepared]:
+    """Sends the example of each route that a tenant may use, and all variants."""
+    done = []
+    for route in tenant_writes():
+        for body in bodies(route):
+            request = await prepared(route, caller, body)
+            answer = await request.send(caller)
+            assert succeeded(answer), f"{route} needs an entry in EXAMPLES: {answer.raw!r}"
+            done.append(request)
+    return done
+
+
+def succeeded(answer: Answer) -> bool:
+    """Also for routes that answer 200 with a refusal for each item."""
+    return answer.status < 300 and not re.search(rb'"code":"\w', answer.raw)
+
+
+def _filled(value: Any, names: Names) -> Any:
+    if isinstance(value, dict):
+        return {key: _filled(inner, names) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_filled(inner, names) for inner in value]
+    found = isinstance(value, str) and re.fullmatch(r"\{(\w+)\}", value)
+    return names[found[1]] if found else value
+
+
+# -- what the schema allows beside the example ---------------------------------------------------
+
+
+def body_schema(route: str) -> dict[str, Any] | None:
+    content = operation(route).get("requestBody", {}).get("content", {})
+    return content["application/json"]["schema"] if "application/json" in content else None
+
+
+def _choices(schema: dict[str, Any]) -> list[dict[str, Any]]:
+    """The alternatives of a schema, without null, with references resolved."""
+    if "$ref" in schema:
+        return _choices(document()["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
+    others = schema.get("anyOf") or schema.get("oneOf")
+    if others and "properties" not in schema:
+        return [choice for other in others for choice in _choices(other)]
+    return [] if schema.get("type") == "null" else [schema]
+
+
+def smallest(schema: dict[str, Any]) -> Any:
+    first = _choices(schema)[0]
+    if "enum" in first:
+        return first["enum"][0]
+    if "properties" in first:
+        wanted = {*first.get("required", ()), *({"name"} & first["properties"].keys())}
+        return {name: smallest(first["properties"][name]) for name in sorted(wanted)}
+    return {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}.get(
+        first.get("type", ""), "t"
+    )
+
+
+class TextField(NamedTuple):
+    """A place in a body that takes text: `body` has the text at `pointer`."""
+
+    pointer: Pointer
+    body: Any
+
+    @property
+    def name(self) -> str:
+        return next((part for part in reversed(self.pointer) if isinstance(part, str)), "")
+
+
+def text_fields(route: str, text: str) -> Iterator[TextField]:
+    """Each body of the route with this text in one of the places where its schema, or free-form
+    JSON in the example, takes text. Optional objects are added, two levels deep."""
+    seen = set()
+    for body in bodies(route):
+        for pointer, changed in _with_text(body_schema(route) or {}, body, text, 2):
+            if pointer not in seen or "value" in pointer:  # a step's value depends on its kind
+                seen.add(pointer)
+                yield TextField(pointer, changed)
+
+
+def _with_text(
+    schema: dict[str, Any], value: Any, text: str, depth: int
+) -> Iterator[tuple[Pointer, Any]]:
+    for choice in _choices(schema):
+        kind = choice.get("type")
+        if "enum" in choice or "const" in choice:
+            continue
+        if "properties" in choice and isinstance(value, dict | None):
+            if value is None and not depth:
+                continue
+            base, below = (smallest(choice), depth - 1) if value is None else (value, depth)
+            for name, inner in choice["properties"].items():
+                for pointer, changed in _with_text(inner, base.get(name), text, below):
+                    yield (name, *pointer), {**base, name: changed}
+        elif kind == "array" and isinstance(value, list | None):
+            first, *rest = value or [None]
+            for pointer, changed in _with_text(choice.get("items", {}), first, text, depth):
+                yield (0, *pointer), [changed, *rest]
+        elif kind == "object" and isinstance(value, dict | None):
+            inner = choice.get("additionalProperties")
+            inner = inner if isinstance(inner, dict) else {}
+            for pointer, changed in _with_text(inner, None, text, depth):
+                yield pointer, {**(value or {}), "field": changed}
+        elif kind == "string":
+            yield (), text
+        elif kind is None and value and isinstance(value, dict):
+            for name in value:
+                for pointer, changed in _with_text({}, value[name], text, depth):
+                    yield (name, *pointer), {**copy.deepcopy(value), name: changed}
+        elif kind is None:
+            yield (), text if isinstance(value, str) else {"text": text}

@@ -1,0 +1,144 @@
+"""The cluster under test: real nodes in this process, with tenants, and clients that hold keys."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+import msgspec
+
+from cluster.machine import snapshot
+from cluster.node import Node
+from cluster.settings import Settings
+from quorate.testing import free_port
+
+ENCRYPTED = "sealedtenant"  # the tenant for which the nodes have an encryption key
+ENCRYPTION_KEYS = f"{'ab' * 32}\n{ENCRYPTED}={'cd' * 32}\n"
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: Any
+    raw: bytes
+
+    @property
+    def json(self) -> Any:
+        return msgspec.json.decode(self.raw)
+
+
+class Caller:
+    """A client with one access key. It makes its jobs in `queue`."""
+
+    def __init__(self, site: Site, key: str, tenant: str = "", queue: str = "mail") -> None:
+        self.site, self.key, self.tenant, self.queue = site, key, tenant, queue
+
+    async def request(
+        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
+    ) -> Answer:
+        sent = {"Authorization": f"Bearer {self.key}"} if self.key else {}
+        if body is not None:
+            sent["Content-Type"] = "application/json"
+        data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        async with self.site.session.request(
+            method, self.site.url + path, data=data, headers=sent | (headers or {})
+        ) as answer:
+            is_stream = answer.content_type == "text/event-stream"
+            raw = await (answer.content.readany() if is_stream else answer.read())
+            return Answer(answer.status, answer.headers, raw)
+
+    async def must(self, method: str, path: str, body: Any = None) -> Any:
+        """The decoded answer of a request that has to succeed."""
+        answer = await self.request(method, path, body)
+        assert answer.status < 300, f"{method} {path} {body}: {answer.status} {answer.raw!r}"
+        return answer.json if answer.raw else None
+
+    def new_name(self) -> str:
+        return f"n{next(self.site.numbers)}"
+
+
+class Site:
+    """`node` is the one that requests go to. `admin` belongs to no tenant."""
+
+    node: Node
+    admin: Caller
+
+    def __init__(self, folder: Path, session: aiohttp.ClientSession, stack: AsyncExitStack) -> None:
+        self.folder, self.session, self._stack = folder, session, stack
+        self.numbers = itertools.count(1)
+        (folder / "encryption.key").write_text(ENCRYPTION_KEYS)
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.node.settings.http}"
+
+    def settings(self, name: str, **more: Any) -> Settings:
+        """For another node, with its data in the folder `name`."""
+        usual = {
+            "http": f"127.0.0.1:{free_port()}",
+            "listen": f"127.0.0.1:{free_port()}",
+            "data": self.folder / name,
+            "fsync": False,
+            "encryption_key_file": self.folder / "encryption.key",
+            "worker_ttl_seconds": 600.0,  # the workers of examples send no heartbeats
+            "drain_seconds": 0.1,
+            "loop_stall_warn_ms": 0,
+        }
+        return Settings(**usual | more)
+
+    async def start(self, settings: Settings) -> Node:
+        return await self._stack.enter_async_context(Node(settings))
+
+    async def caller(self, role: str = "admin", tenant: str = "", **fields: Any) -> Caller:
+        """A client with a new key."""
+        body = {"name": "k", "role": role, **({"tenant": tenant} if tenant else {}), **fields}
+        return Caller(self, (await self.admin.must("POST", "/v1/keys", body))["key"], tenant)
+
+    async def tenant(self, name: str) -> Caller:
+        """The admin of a new tenant, who may submit as often as it likes."""
+        caller = await self.caller(tenant=name)
+        await self.admin.must("PUT", f"/v1/tenants/{name}", {"submissions_per_minute": None})
+        if name == ENCRYPTED:
+            await self.admin.must("PUT", f"/v1/tenants/{name}/encryption", {})
+        return caller
+
+    def sections(self) -> dict[str, bytes]:
+        """All replicated state, by the section of the snapshot that holds it."""
+        found: dict[str, bytes] = {}
+        for record in snapshot.dump(self.node.raft.state):
+            section, rows = msgspec.msgpack.decode(record[4:], type=tuple[str, msgspec.Raw])
+            found[section] = found.get(section, b"") + bytes(rows)
+        return found
+
+    async def backup(self) -> Path:
+        """Takes a backup with the history."""
+        answer = await self.admin.request("POST", "/v1/cluster/backup?history=true")
+        assert answer.status == 200, answer.raw
+        path = self.folder / "backup.tar"
+        path.write_bytes(answer.raw)
+        return path
+
+
+@asynccontextmanager
+async def running_site(folder: Path) -> AsyncIterator[Site]:
+    """One node that asks for keys."""
+    async with AsyncExitStack() as stack:
+        site = Site(folder, await stack.enter_async_context(aiohttp.ClientSession()), stack)
+        site.node = await site.start(site.settings("first"))
+        await site.node.ready()
+        await until(site.node, lambda: site.node.raft.feature_level == Node.highest_level)
+        first = await Caller(site, "").must("POST", "/v1/access/init", {"grace_seconds": 0})
+        site.admin = Caller(site, first["key"])
+        await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})
+        yield site
+
+
+async def until(node: Node, holds: Any, seconds: float = 60.0) -> None:
+    """Waits until the node's state has a property. Not every change of it is signalled."""
+    async with asyncio.timeout(seconds):
+        while not holds():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)

@@ -1,0 +1,100 @@
+"""A key that is limited to some queues cannot cause work in others, directly or indirectly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from conformance_examples import bodies, prepared, tenant_writes, text_fields
+from conformance_site import Caller, Site
+
+from cluster.api.access import principals
+
+OWN, OTHER = "mail", "forbiddenqueue"
+# Routes that may change the other queue although the request shows the limited key, and why.
+EXEMPT: dict[str, str] = {
+    "POST /v1/hooks/{name}": "The hook's secret is the credential, and keys are not looked at.",
+    "POST /v1/answers/{link}": "The link is the credential, and keys are not looked at.",
+}
+
+
+def _with_queue(value: Any, queue: str) -> Iterator[Any]:
+    """The body with one of its `{queue}` placeholders naming this queue, for each of them."""
+    if isinstance(value, dict | list):
+        for key in value if isinstance(value, dict) else range(len(value)):
+            for changed in _with_queue(value[key], queue):
+                copy = value.copy()
+                copy[key] = changed
+                yield copy
+    elif value == "{queue}":
+        yield queue
+
+
+def _bodies_naming(route: str, queue: str) -> Iterator[Any]:
+    for body in bodies(route):
+        yield from _with_queue(body, queue)
+    yield from (each.body for each in text_fields(route, queue) if each.name in ("queue", "queues"))
+
+
+def _work(site: Site) -> tuple[Any, ...]:
+    """The jobs of the other queue, and how often each table names it."""
+    state = site.node.raft.state
+    queues = [
+        (queue.scheduled, queue.ready, queue.retrying, queue.running)
+        for name, queue in state.tables.queues.items()
+        if OTHER in name
+    ]
+    named = {
+        section: count
+        for section, rows in site.sections().items()
+        if not section.startswith("audit") and (count := rows.count(OTHER.encode()))
+    }
+    return queues, named
+
+
+async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "") -> list[str]:
+    """`limited` names the other queue wherever a body takes one, and then sends each request about
+    something that `owner` has made in that queue."""
+    faults = []
+    for route in tenant_writes():
+        if route in EXEMPT or only not in route:
+            continue
+        tries = [(limited, body) for body in _bodies_naming(route, owner.queue)]
+        for maker, body in (*tries, *((owner, body) for body in bodies(route))):
+            try:
+                request = await prepared(route, maker, body)
+            except AssertionError:
+                assert maker is limited
+                continue  # it may not even make the subject
+            before = _work(site)
+            await request.send(limited)
+            if (after := _work(site)) != before:
+                faults.append(f"{route} with {request.body}: {before} became {after}")
+    return faults
+
+
+@pytest.mark.parametrize("tenant", ["", "red"])
+async def test_a_limited_key_causes_no_work_in_other_queues(site: Site, tenant: str) -> None:
+    owner = await site.tenant(tenant) if tenant else site.admin
+    limited = await site.caller(tenant=tenant, queues=[OWN])
+    owner = Caller(site, owner.key, tenant, OTHER)
+    assert await queue_faults(site, limited, owner) == []
+
+
+async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:
+    """Its functions act as members of the tenant, and name queues without the tenant's prefix."""
+    await site.tenant("red")
+    limited = await site.caller("worker", queues=[f"red.{OWN}"])
+    limited.queue = f"red.{OWN}"
+    assert (
+        await queue_faults(site, limited, Caller(site, site.admin.key, "", OTHER), "/steps") == []
+    )
+
+
+async def test_a_planted_route_that_does_not_ask_for_the_queue_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(principals.Principal, "sees", lambda self, queue: True)
+    limited, owner = await site.caller(queues=[OWN]), Caller(site, site.admin.key, "", OTHER)
+    assert await queue_faults(site, limited, owner, "POST /v1/workflows")

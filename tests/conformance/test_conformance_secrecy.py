@@ -1,0 +1,205 @@
+"""No user text of an encrypted tenant is readable on disk, or by keys that may not read payloads.
+
+A distinct marker is put into every field of every request that takes text. A field whose marker is
+found has to be named in `PLAIN`, as it is in docs/run/access.md.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import zlib
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from conformance_examples import (
+    Prepared,
+    prepared,
+    routes,
+    succeeded,
+    tenant_writes,
+    text_fields,
+)
+from conformance_site import ENCRYPTED, Caller, Site
+
+from cluster.actors.payloads import sealing
+from cluster.api.access import guard
+from cluster.machine.events import SendEvent
+
+NAME = "It names something, and the state machine has to compare it."
+NOTE = "Notes are for operators, who may not read payloads."
+PLAIN: dict[str, str] = {
+    **dict.fromkeys(
+        (
+            "name", "queue", "queues", "task", "tasks", "id", "event", "events", "owner", "lock",
+            "lock_owners", "locks", "source", "tenants", "release", "fair_by", "sticky_by",
+            "pointer", "schedule", "checkin",
+        ),
+        NAME,
+    ),
+    **dict.fromkeys(
+        ("key", "keys", "unique_key", "tags", "labels", "requires", "avoids", "prefers"),
+        "Keys, tags and labels decide what runs where, and lists filter by them.",
+    ),
+    **dict.fromkeys(("note", "description", "metadata", "reason"), NOTE),
+    "error_type": "Dead letters are grouped by it.",
+}  # fmt: skip
+# Places that differ from the rule for their field's name: route, then JSON pointer.
+ALWAYS_HIDDEN = {"POST /v1/steps /moves/0/name", "POST /v1/steps /moves/0/question/note"}
+# Text that is encrypted on disk, and shown to keys without payloads all the same.
+SHOWN: dict[str, str] = {
+    "POST /v1/steps /moves/0/name": "Operators see which step a function has reached.",
+}
+NOT_READ: dict[str, str] = {
+    "GET /v1/workers/stream": "It is the socket of workers, which a viewer cannot open.",
+    "GET /v1/forecast": "It forks the node, and tells of nothing but counts and names.",
+}
+MARKER = re.compile(rb"mark\d{4}x")
+
+
+async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, str], list[Prepared]]:
+    """Where each accepted marker was put, and the requests."""
+    places: dict[bytes, str] = {}
+    done = []
+    for route in tenant_writes():
+        if only not in route:
+            continue
+        for number, field in enumerate(text_fields(route, "")):
+            place = f"{route} /{'/'.join(map(str, field.pointer))}"
+            if field.name in PLAIN and place not in ALWAYS_HIDDEN:
+                continue
+            marker = f"mark{next(caller.site.numbers):04}x"
+            body = [*text_fields(route, marker)][number].body
+            request = await prepared(route, caller, body)
+            if succeeded(answer := await request.send(caller)):
+                places[marker.encode()] = place
+                done.append(request._replace(names=request.names | _ids_in(route, answer.raw)))
+    return places, done
+
+
+def _ids_in(route: str, answer: bytes) -> dict[str, str]:
+    """Of what a request has made."""
+    found = re.search(rb'"(?:job_id|id|first_id)":"([^"]+)"', answer)
+    kind = route.split("/")[2].removesuffix("s")
+    name = f"{kind}_id" if route in ("POST /v1/workflows", "POST /v1/schedules") else "job_id"
+    return {name: found[1].decode()} if found else {}
+
+
+def _unpacked(data: bytes) -> Iterator[bytes]:
+    """The data, and every zlib stream in it."""
+    yield data
+    for start in re.finditer(rb"[\x08\x18\x28\x38\x48\x58\x68\x78]", data):
+        at = start.start()
+        if int.from_bytes(data[at : at + 2]) % 31 == 0:
+            try:
+                yield zlib.decompressobj().decompress(memoryview(data)[at:])
+            except zlib.error:
+                continue
+
+
+def _cells(path: Path) -> Iterator[bytes]:
+    """SQLite spreads a long value over pages, so the file itself does not show it."""
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
+        for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'"):
+            for row in database.execute(f'SELECT * FROM "{table}"'):
+                yield from (cell if isinstance(cell, bytes) else str(cell).encode() for cell in row)
+
+
+async def markers_on_disk(site: Site) -> dict[str, set[bytes]]:
+    """By medium. All jobs are cancelled in between, so that the history has them, too."""
+    node = site.node
+    await node.raft.consensus.snapshot_now()
+    files = [path for path in node.settings.data.rglob("*") if path.is_file()]
+    media = {
+        "snapshot": [path.read_bytes() for path in files if "snap" in str(path.parent / path.name)],
+        "backup": [(await site.backup()).read_bytes()],
+    }
+    ids = [str(job_id) for job_id in node.raft.state.tables.jobs]
+    await site.admin.must("POST", "/v1/jobs/cancel", {"ids": ids})
+    media["backup"].append((await site.backup()).read_bytes())  # which flushes the history
+    media["history"] = [*_cells(node.settings.data / "history.sqlite")]
+    media["journal"] = [path.read_bytes().rstrip(b"\0") for path in files if "journal" in str(path)]
+    return {
+        medium: {
+            found for data in some for part in _unpacked(data) for found in MARKER.findall(part)
+        }
+        for medium, some in media.items()
+    }
+
+
+async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list[str]]:
+    """The media in which the text of each place is readable."""
+    places, _ = await say_everywhere(await site.tenant(tenant), only)
+    faults: dict[str, list[str]] = {}
+    for medium, markers in (await markers_on_disk(site)).items():
+        for marker in markers:
+            faults.setdefault(places.get(marker, "a refused request"), []).append(medium)
+    return dict(sorted(faults.items()))
+
+
+async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) -> None:
+    assert await disk_faults(site, ENCRYPTED) == {}
+
+
+async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -> None:
+    faults = await disk_faults(site, "plaintenant", "POST /v1/jobs")
+    assert sorted(faults["POST /v1/jobs /payload"]) == ["backup", "history", "journal", "snapshot"]
+
+
+async def test_a_planted_field_that_is_not_encrypted_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sealing.DECLARED, SendEvent, ())
+    assert "POST /v1/events/{name} /payload" in await disk_faults(site, ENCRYPTED, "/v1/events")
+
+
+# -- keys that may not read payloads -------------------------------------------------------------
+
+
+def _reads(done: list[Prepared]) -> Iterator[str]:
+    """The path of every GET route, for every subject of the requests that it can be about."""
+    for route in routes("GET"):
+        path = route.split()[1]
+        wanted, resource = set(re.findall(r"\{(\w+)\}", path)), path.partition("{")[0]
+        if route in NOT_READ or "link" in wanted or "secret" in wanted:
+            continue  # a link, or a check-in's address, is a credential by itself
+        subjects = [
+            each.names
+            for each in done
+            if wanted <= each.names.keys() and ("name" not in wanted or resource in each.path)
+        ]
+        for filled in dict.fromkeys(path.format(**names) for names in subjects):
+            yield filled + ("?wait=0" if path.endswith("/result") else "")
+
+
+async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, list[str]]:
+    """The routes that show a viewer the text of each place."""
+    places, done = await say_everywhere(await site.tenant(tenant), only)
+    viewers = await site.caller("viewer", tenant), await site.caller("viewer")
+    faults: dict[str, set[str]] = {}
+    for path in _reads(done):
+        for viewer in viewers:
+            answer = await viewer.request("GET", path)
+            if answer.status == 200 and b'"next_cursor":"' in answer.raw:
+                answer = await viewer.request("GET", f"{path}?limit=1000")
+            for marker in MARKER.findall(answer.raw):
+                if (place := places.get(marker, "a refused request")) not in SHOWN:
+                    faults.setdefault(place, set()).add(re.sub(r"/n?\d+", "/ID", path))
+    return {place: sorted(paths) for place, paths in sorted(faults.items())}
+
+
+@pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
+async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant: str) -> None:
+    assert await viewer_faults(site, tenant) == {}
+
+
+async def test_a_planted_answer_that_is_not_redacted_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def as_it_is(answer: object) -> object:
+        return answer
+
+    monkeypatch.setattr(guard, "without_payloads", as_it_is)
+    assert "POST /v1/schedules /payload" in await viewer_faults(site, "plaintenant", "/schedules")

@@ -1,0 +1,262 @@
+"""A tenant that fills a table takes nothing from another, and a deleted tenant leaves nothing."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+import pytest
+from conformance_examples import (
+    NOT_SENT,
+    dead_job,
+    document,
+    prepared,
+    routes,
+    succeeded,
+    use_everything,
+    writes,
+)
+from conformance_site import ENCRYPTED, Caller, Site
+
+from cluster.machine import invariants
+from cluster.machine.access import tenant_deletion, tenants
+from cluster.machine.base.named import NamedRows
+from cluster.machine.base.shares import Usage
+from cluster.machine.nouns import NOUNS
+
+TABLES = {table.section: table for noun in NOUNS for table in noun.tables}
+MACHINE = "cluster.machine"
+LIMIT, SHARE = 8, 2
+
+
+class Filling(NamedTuple):
+    """A request that adds to a table, and the limits that make the table small."""
+
+    route: str
+    limits: dict[str, int]
+
+
+def _small(module: str, limit: str, share: str) -> dict[str, int]:
+    return {f"{MACHINE}.{module}.{limit}": LIMIT, f"{MACHINE}.{module}.{share}": SHARE}
+
+
+# A table of `NamedRows` needs no entry: it is filled by `PUT /v1/SECTION/{name}`.
+FILLED_BY: dict[str, list[Filling]] = {
+    "keys": [Filling("POST /v1/keys", _small("access.keys", "KEYS_MAX", "KEYS_SHARE") | {
+        f"{MACHINE}.access.keys.KEYS_SHARE": SHARE + 1})],  # each tenant has its admin's key
+    "controls": [
+        Filling(route, _small("queues", "CONTROLS_MAX", "CONTROLS_SHARE"))
+        for route in ("POST /v1/queues/{name}/pause", "POST /v1/tasks/{name}/pause")
+    ],
+    "limits": [
+        Filling("PATCH /v1/queues/{name}", _small("limits.table", "LIMITS_MAX", "LIMITS_SHARE"))
+    ],
+    "breakers": [
+        Filling(
+            "POST /v1/tasks/{name}/breaker",
+            _small("limits.breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
+        )
+    ],
+    "locks": [Filling("POST /v1/locks/{name}", _small("locks", "LOCKS_MAX", "LOCKS_SHARE"))],
+    "checkpoints": [
+        Filling("PUT /v1/jobs/{job_id}/checkpoint", {
+            f"{MACHINE}.jobs.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
+            f"{MACHINE}.jobs.checkpoints.BYTES_SHARE": 3 * SHARE,
+        })
+    ],
+    "workflows": [
+        Filling("POST /v1/workflows", _small("workflows.table", "WORKFLOWS_MAX", "WORKFLOWS_SHARE")),
+        Filling(
+            "POST /v1/workflows/{workflow_id}/cancel", {f"{MACHINE}.workflows.table.KEPT_MAX": LIMIT}
+        ),
+    ],
+    "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
+    "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
+    "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
+    "past_pools": [
+        Filling("DELETE /v1/workers/{worker_id}", {f"{MACHINE}.workers.pools.PAST_MAX": LIMIT})
+    ],
+    "questions": [
+        Filling(
+            "POST /v1/questions/{question_id}/answer",
+            {f"{MACHINE}.durable.questions.ENDED_MAX": LIMIT},
+        )
+    ],
+}  # fmt: skip
+OF_JOBS = "It has no limit of its own: a row belongs to a live job, and those have a quota."
+OF_ADMINS = "Only keys of no tenant can write to it."
+NOT_FILLED: dict[str, str] = {
+    **dict.fromkeys(
+        ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
+        OF_JOBS,
+    ),
+    "callers": OF_JOBS,
+    **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
+    "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
+    "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
+    "workers": "It has no limit, and a row goes when its worker's lease ends.",
+    "relays": "Its limit counts for each tenant by itself.",
+    "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
+    "incidents": "Only the leader opens incidents; see test_many_alerts.",
+    "audit": "Entries that leave it move to `audit_shares`; see test_audit.",
+    "audit_shares": "It is the share of each tenant in the audit trail; see test_audit.",
+    "audit_definitions": "It annotates the newest entries of the audit trail, and is no record.",
+}
+
+
+def fillings() -> list[tuple[str, Filling]]:
+    found = [(section, each) for section, some in FILLED_BY.items() for each in some]
+    for section, table in TABLES.items():
+        route = f"PUT /v1/{section}/{{name}}"
+        if issubclass(table, NamedRows) and route in writes() and section not in NOT_FILLED:
+            name = f"{table.__module__}.{table.__name__}"
+            limits = {f"{name}.rows_max": LIMIT, f"{name}.rows_share": SHARE}
+            found.append((section, Filling(route, limits)))
+    return found
+
+
+def test_every_table_is_filled_or_exempt() -> None:
+    filled = {section for section, _ in fillings()}
+    assert sorted(TABLES.keys() - filled) == sorted(NOT_FILLED)
+    assert set(NOT_SENT) <= set(writes())
+
+
+def rows_of(site: Site, section: str, tenant: str) -> int:
+    """How often the table names the tenant."""
+    return site.sections().get(section, b"").count(tenant.encode())
+
+
+async def share_faults(
+    site: Site, section: str, filling: Filling, patch: pytest.MonkeyPatch
+) -> list[str]:
+    greedy, modest = await site.tenant("greedy"), await site.tenant("modest")
+    for name, value in filling.limits.items():
+        patch.setattr(name, value)
+
+    async def add(caller: Caller) -> Any:
+        return await (await prepared(filling.route, caller)).send(caller)
+
+    assert succeeded(await add(modest))
+    before, table = (
+        rows_of(site, section, "modest"),
+        site.node.raft.state.tables.standalone[section],
+    )
+    faults = []
+    for _ in range(5 * LIMIT):
+        if not succeeded(answer := await add(greedy)):
+            if answer.status >= 500 or not re.search(rb'"detail":"[^"]*(\d|room)', answer.raw):
+                faults.append(f"the refusal names no limit: {answer.raw!r}")
+            break
+    else:
+        assert len(table) < 2 * LIMIT, "the table was neither full, nor did it forget anything"
+    if rows_of(site, section, "modest") < before:
+        faults.append("another tenant's row was pushed out")
+    if not succeeded(answer := await add(modest)):
+        faults.append(f"another tenant was refused: {answer.raw!r}")
+    invariants.check(site.node.raft.state)
+    return faults
+
+
+@pytest.mark.parametrize(
+    ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
+)
+async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
+    site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert await share_faults(site, section, filling, monkeypatch) == []
+
+
+async def test_a_planted_table_without_shares_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Usage, "of_tenant", lambda self, state, owner: self.total)
+    (fault,) = await share_faults(site, "rules", dict(fillings())["rules"], monkeypatch)
+    assert fault.startswith("another tenant was refused")
+
+
+async def test_the_number_of_tenants_has_a_limit_that_the_refusal_names(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tenants, "TENANTS_MAX", 2)
+    await site.tenant("one")  # the quotas of `default` are the other row
+    await site.caller(tenant="two")
+    for answer in (
+        await site.admin.request("PUT", "/v1/tenants/three", {"jobs": 1}),
+        await site.admin.request("POST", "/v1/keys", {"name": "k", "role": "admin", "tenant": "x"}),
+    ):
+        assert answer.status == 409
+        assert "at most 10,000 tenants" in answer.json["detail"]
+
+
+# -- deletion ------------------------------------------------------------------------------------
+
+# Sections of the state that may still name a deleted tenant, and why.
+OUTLIVES_TENANT: dict[str, str] = {
+    "audit": "The audit trail says who did what, and that the tenant was deleted.",
+    "audit_shares": "It is a part of the audit trail.",
+    "audit_definitions": "It is a part of the audit trail.",
+    "payload_keys": "An empty row tells readers of old data that the key was destroyed.",
+}
+# Lists in which a new tenant of the same name may see something, and why.
+NOT_EMPTY: dict[str, str] = {
+    "GET /v1/keys": "It has its own key.",
+    "GET /v1/tenants": "It sees itself.",
+    "GET /v1/jobs": "Finished jobs leave each node's history within minutes; see test_erasing.",
+}
+
+
+async def _end_all_work(site: Site, tenant: str) -> None:
+    """As the refusal of the deletion advises, by an admin of the cluster."""
+    admin, prefix = site.admin, f"{tenant}."
+    for schedule in (await admin.must("GET", "/v1/schedules?limit=1000"))["items"]:
+        if schedule["id"].startswith(prefix):
+            await admin.must("DELETE", f"/v1/schedules/{schedule['id']}")
+    for flow in (await admin.must("GET", "/v1/workflows?limit=1000"))["items"]:
+        await admin.request("POST", f"/v1/workflows/{flow['id']}/cancel", {})
+    for worker in (await admin.must("GET", "/v1/workers?limit=1000"))["items"]:
+        await admin.must("DELETE", f"/v1/workers/{worker['id']}")
+    while ids := [str(job_id) for job_id in site.node.raft.state.tables.jobs]:
+        await admin.must("POST", "/v1/jobs/cancel", {"ids": ids})  # then the follow-up jobs
+
+
+async def deletion_faults(site: Site, tenant: str) -> list[str]:
+    caller = await site.tenant(tenant)
+    await use_everything(caller)
+    await dead_job(caller)
+    await _end_all_work(site, tenant)
+    undos = (await site.admin.must("GET", "/v1/undo?limit=1000"))["items"]
+    await site.admin.must("DELETE", f"/v1/tenants/{tenant}")
+    for entry in undos:
+        await site.admin.request("POST", f"/v1/undo/{entry['id']}", {})
+    invariants.check(site.node.raft.state)
+    left = {name for name, rows in site.sections().items() if tenant.encode() in rows}
+    faults = [f"section {name} names the tenant" for name in sorted(left - OUTLIVES_TENANT.keys())]
+    heir = await site.caller(tenant=tenant)
+    for route in routes("GET"):
+        path = route.split()[1]
+        if "{" not in path and route not in NOT_EMPTY and _is_list(path):
+            answer = await heir.request("GET", path)
+            if answer.status == 200 and answer.json["items"]:
+                faults.append(f"{route} shows the next tenant of that name {answer.raw[:300]!r}")
+    return faults
+
+
+def _is_list(path: str) -> bool:
+    success = document()["paths"][path]["get"]["responses"].get("200", {})
+    name = success.get("content", {}).get("application/json", {}).get("schema", {}).get("$ref", "")
+    schema = document()["components"]["schemas"].get(name.rpartition("/")[2], {})
+    return "items" in schema.get("properties", ())
+
+
+@pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
+async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
+    site: Site, tenant: str
+) -> None:
+    assert await deletion_faults(site, tenant) == []
+
+
+async def test_a_planted_resource_that_outlives_its_tenant_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tenant_deletion, "NOUNS", [noun for noun in NOUNS if noun.name != "hook"])
+    assert "section hooks names the tenant" in await deletion_faults(site, "plaintenant")
