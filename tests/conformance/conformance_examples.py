@@ -116,7 +116,7 @@ async def question(caller: Caller) -> Names:
     move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION}, names)
     moved = await caller.must("POST", "/v1/steps", {"moves": [move]})
     assert not moved["moves"][0].get("code"), moved
-    listed = await caller.must("GET", "/v1/questions?limit=1000")
+    listed = await caller.must("GET", "/v1/questions?limit=500")
     (asked,) = (each for each in listed["items"] if each["job_id"] == names["job_id"])
     row = caller.site.node.raft.state.tables.functions.questions.find(int(asked["id"]))
     return names | {"question_id": asked["id"], "link": f"{row.id}-{row.secret}"}
@@ -141,7 +141,7 @@ async def old_schedule(caller: Caller) -> Names:
 
 async def backfill(caller: Caller) -> Names:
     begun = await prepared("POST /v1/schedules/{schedule_id}/backfill", caller)
-    return begun.names | {"backfill_id": (await begun.send(caller)).json["id"]}
+    return begun.names | {"backfill_id": (await caller.must("POST", begun.path, begun.body))["id"]}
 
 
 async def held_lock(caller: Caller) -> Names:

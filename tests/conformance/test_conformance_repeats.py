@@ -57,7 +57,7 @@ def _state(site: Site) -> dict[str, Any]:
 
 def forget_answers(site: Site) -> None:
     """As another leader, which has only the replicated state."""
-    site.node.serving.app[KEPT].pop(Answers, None)
+    site.node.serving._runner.app[KEPT].pop(Answers, None)
 
 
 async def repeat_faults(site: Site, route: str, caller: Caller) -> list[str]:

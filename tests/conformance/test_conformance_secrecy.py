@@ -183,7 +183,7 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
         for viewer in viewers:
             answer = await viewer.request("GET", path)
             if answer.status == 200 and b'"next_cursor":"' in answer.raw:
-                answer = await viewer.request("GET", f"{path}?limit=1000")
+                answer = await viewer.request("GET", f"{path}?limit=500")
             for marker in MARKER.findall(answer.raw):
                 if (place := places.get(marker, "a refused request")) not in SHOWN:
                     faults.setdefault(place, set()).add(re.sub(r"/n?\d+", "/ID", path))

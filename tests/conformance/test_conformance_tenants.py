@@ -208,12 +208,12 @@ NOT_EMPTY: dict[str, str] = {
 async def _end_all_work(site: Site, tenant: str) -> None:
     """As the refusal of the deletion advises, by an admin of the cluster."""
     admin, prefix = site.admin, f"{tenant}."
-    for schedule in (await admin.must("GET", "/v1/schedules?limit=1000"))["items"]:
+    for schedule in (await admin.must("GET", "/v1/schedules?limit=500"))["items"]:
         if schedule["id"].startswith(prefix):
             await admin.must("DELETE", f"/v1/schedules/{schedule['id']}")
-    for flow in (await admin.must("GET", "/v1/workflows?limit=1000"))["items"]:
+    for flow in (await admin.must("GET", "/v1/workflows?limit=500"))["items"]:
         await admin.request("POST", f"/v1/workflows/{flow['id']}/cancel", {})
-    for worker in (await admin.must("GET", "/v1/workers?limit=1000"))["items"]:
+    for worker in (await admin.must("GET", "/v1/workers?limit=500"))["items"]:
         await admin.must("DELETE", f"/v1/workers/{worker['id']}")
     while ids := [str(job_id) for job_id in site.node.raft.state.tables.jobs]:
         await admin.must("POST", "/v1/jobs/cancel", {"ids": ids})  # then the follow-up jobs
@@ -224,7 +224,7 @@ async def deletion_faults(site: Site, tenant: str) -> list[str]:
     await use_everything(caller)
     await dead_job(caller)
     await _end_all_work(site, tenant)
-    undos = (await site.admin.must("GET", "/v1/undo?limit=1000"))["items"]
+    undos = (await site.admin.must("GET", "/v1/undo?limit=500"))["items"]
     await site.admin.must("DELETE", f"/v1/tenants/{tenant}")
     for entry in undos:
         await site.admin.request("POST", f"/v1/undo/{entry['id']}", {})
