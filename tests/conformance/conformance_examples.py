@@ -70,7 +70,8 @@ async def pending_job(caller: Caller, **fields: Any) -> Names:
     return {"task": task, "job_id": (await caller.must("POST", "/v1/jobs", job))["job_id"]}
 
 
-async def worker(caller: Caller, task: str = "idle") -> Names:
+async def worker(caller: Caller, task: str = "") -> Names:
+    task = task or caller.new_name()
     offer = {"queues": [caller.queue], "tasks": [task], "labels": {"pool": f"pool-{task}"}}
     return {"worker_id": (await caller.must("POST", "/v1/workers", offer))["worker_id"]}
 
@@ -113,7 +114,8 @@ async def failed_workflow(caller: Caller) -> Names:
 
 async def question(caller: Caller) -> Names:
     names = await running_job(caller)
-    move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION}, names)
+    to = (await stored("/v1/channels/{name}")(caller))["name"]  # without one it has no link
+    move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION | {"to": to}}, names)
     moved = await caller.must("POST", "/v1/steps", {"moves": [move]})
     assert not moved["moves"][0].get("code"), moved
     listed = await caller.must("GET", "/v1/questions?limit=500")
@@ -141,7 +143,9 @@ async def old_schedule(caller: Caller) -> Names:
 
 async def backfill(caller: Caller) -> Names:
     begun = await prepared("POST /v1/schedules/{schedule_id}/backfill", caller)
-    return begun.names | {"backfill_id": (await caller.must("POST", begun.path, begun.body))["id"]}
+    return begun.names | {
+        "backfill_id": (await caller.must("POST", begun.path, begun.body))["backfill_id"]
+    }
 
 
 async def held_lock(caller: Caller) -> Names:
@@ -204,7 +208,7 @@ BY_PLACEHOLDER: dict[str, Subject] = {
 def _subject_of(route: str) -> Subject:
     """What a route is about, by the placeholders of its path. A resource that is stored by name
     needs no entry anywhere: it is made by its own PUT."""
-    method, path = route.split()
+    path = route.split()[1]
     for placeholder, subject in BY_PLACEHOLDER.items():
         if f"{{{placeholder}}}" in path:
             return subject
@@ -299,6 +303,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/hooks/{name}": Example(hook, {"body": "b"}, headers={"X-Gitlab-Token": HOOK_SECRET}),
     "POST /v1/checkins/{name}/{secret}": Example(body={"body": "b"}),
     "POST /v1/checkins/{name}/{secret}/{ending}": Example(body={"body": "b"}),
+    "PUT /v1/channels/{name}": Example(body={"kind": "webhook", "url": "{own_url}"}),
     "PUT /v1/alerts/{name}": Example(body={"watch": "waiting", "limit": 10**6, "queue": "{queue}"}),
     "POST /v1/locks/{name}": Example(nothing, {"owner": "o", "ttl_seconds": 600}),
     "PUT /v1/locks/{name}": Example(held_lock),
@@ -312,7 +317,7 @@ EXAMPLES: dict[str, Example] = {
 NOT_SENT: dict[str, str] = {
     "POST /v1/access/init": "It works once, and every check has used it to open its cluster.",
     "POST /v1/access/login": "It needs an identity provider; see test_api_sign_on.",
-    "POST /v1/channels/{name}/test": "It would send a message to a host outside of the test.",
+    "POST /v1/channels/{name}/test": "It waits for a delivery, and stores nothing of the request.",
 }
 
 
@@ -347,7 +352,8 @@ async def prepared(route: str, owner: Caller, body: Any = None) -> Prepared:
     method, path = route.split()
     example = EXAMPLES.get(route, Example())
     names = {name: owner.new_name() for name in ("name", *re.findall(r"\{(\w+)\}", path))}
-    names |= {"queue": owner.queue} | await (example.subject or _subject_of(route))(owner)
+    names |= {"queue": owner.queue, "own_url": f"{owner.site.url}/livez"}
+    names |= await (example.subject or _subject_of(route))(owner)
     body = _filled(bodies(route)[0] if body is None else body, names)
     path = path.format(**names) + example.query
     return Prepared(route, method, path, body, example.headers, names)

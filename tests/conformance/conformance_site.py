@@ -142,3 +142,7 @@ async def until(node: Node, holds: Any, seconds: float = 60.0) -> None:
     async with asyncio.timeout(seconds):
         while not holds():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+def require_none(faults: list[str]) -> None:
+    assert not faults, "\n".join(["", *faults])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from conformance_examples import bodies, prepared, tenant_writes, text_fields
-from conformance_site import Caller, Site
+from conformance_site import Caller, Site, require_none
 
 from cluster.api.access import principals
 
@@ -74,12 +74,16 @@ async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "
     return faults
 
 
-@pytest.mark.parametrize(("tenant", "role"), [("", "worker"), ("", "operator"), ("red", "worker"), ("red", "operator")])
-async def test_a_limited_key_causes_no_work_in_other_queues(site: Site, tenant: str, role: str) -> None:
+@pytest.mark.parametrize(
+    ("tenant", "role"), [("", "worker"), ("", "operator"), ("red", "worker"), ("red", "operator")]
+)
+async def test_a_limited_key_causes_no_work_in_other_queues(
+    site: Site, tenant: str, role: str
+) -> None:
     owner = await site.tenant(tenant) if tenant else site.admin
     limited = await site.caller(role, tenant, queues=[OWN], payloads=True)
     owner = Caller(site, owner.key, tenant, OTHER)
-    assert await queue_faults(site, limited, owner) == []
+    require_none(await queue_faults(site, limited, owner))
 
 
 async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:
@@ -96,5 +100,8 @@ async def test_a_planted_route_that_does_not_ask_for_the_queue_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(principals.Principal, "sees", lambda self, queue: True)
-    limited, owner = await site.caller("submitter", queues=[OWN]), Caller(site, site.admin.key, "", OTHER)
+    limited, owner = (
+        await site.caller("submitter", queues=[OWN]),
+        Caller(site, site.admin.key, "", OTHER),
+    )
     assert await queue_faults(site, limited, owner, "POST /v1/workflows")

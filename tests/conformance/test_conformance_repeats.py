@@ -15,7 +15,7 @@ from conformance_examples import (
     routes,
     succeeded,
 )
-from conformance_site import ENCRYPTED, Caller, Site
+from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.api.http.idempotency import Answers
 from cluster.api.routing import KEPT
@@ -92,7 +92,7 @@ def test_exemptions_are_of_routes_that_exist() -> None:
 @pytest.mark.parametrize("route", POSTS)
 async def test_a_repeated_request_has_its_effect_once(site: Site, route: str) -> None:
     caller = await site.tenant(ENCRYPTED) if is_for_tenants(route) else site.admin
-    assert await repeat_faults(site, route, caller) == []
+    require_none(await repeat_faults(site, route, caller))
 
 
 async def test_a_planted_route_that_ignores_the_key_is_found(

@@ -140,7 +140,8 @@ async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list
 
 
 async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) -> None:
-    assert await disk_faults(site, ENCRYPTED) == {}
+    faults = await disk_faults(site, ENCRYPTED)
+    assert not faults, "\n".join(f"{place} is in {media}" for place, media in faults.items())
 
 
 async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -> None:
@@ -192,7 +193,8 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
 
 @pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
 async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant: str) -> None:
-    assert await viewer_faults(site, tenant) == {}
+    faults = await viewer_faults(site, tenant)
+    assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())
 
 
 async def test_a_planted_answer_that_is_not_redacted_is_found(

@@ -16,7 +16,7 @@ from conformance_examples import (
     use_everything,
     writes,
 )
-from conformance_site import ENCRYPTED, Caller, Site
+from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
@@ -74,13 +74,7 @@ FILLED_BY: dict[str, list[Filling]] = {
     "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
     "past_pools": [
-        Filling("DELETE /v1/workers/{worker_id}", {f"{MACHINE}.workers.pools.PAST_MAX": LIMIT})
-    ],
-    "questions": [
-        Filling(
-            "POST /v1/questions/{question_id}/answer",
-            {f"{MACHINE}.durable.questions.ENDED_MAX": LIMIT},
-        )
+        Filling("DELETE /v1/workers/{worker_id}", _small("workers.pools", "PAST_MAX", "PAST_SHARE"))
     ],
 }  # fmt: skip
 OF_JOBS = "It has no limit of its own: a row belongs to a live job, and those have a quota."
@@ -95,6 +89,7 @@ NOT_FILLED: dict[str, str] = {
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",
+    "questions": "Open ones count with `functions`. Of ended ones it keeps only a note for late answers.",
     "relays": "Its limit counts for each tenant by itself.",
     "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
     "incidents": "Only the leader opens incidents; see test_many_alerts.",
@@ -148,7 +143,7 @@ async def share_faults(
                 faults.append(f"the refusal names no limit: {answer.raw!r}")
             break
     else:
-        assert len(table) < 2 * LIMIT, "the table was neither full, nor did it forget anything"
+        assert len(table) < 3 * LIMIT, "the table was neither full, nor did it forget anything"
     if rows_of(site, section, "modest") < before:
         faults.append("another tenant's row was pushed out")
     if not succeeded(answer := await add(modest)):
@@ -163,7 +158,7 @@ async def share_faults(
 async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
     site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert await share_faults(site, section, filling, monkeypatch) == []
+    require_none(await share_faults(site, section, filling, monkeypatch))
 
 
 async def test_a_planted_table_without_shares_is_found(
@@ -252,7 +247,7 @@ def _is_list(path: str) -> bool:
 async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
     site: Site, tenant: str
 ) -> None:
-    assert await deletion_faults(site, tenant) == []
+    require_none(await deletion_faults(site, tenant))
 
 
 async def test_a_planted_resource_that_outlives_its_tenant_is_found(

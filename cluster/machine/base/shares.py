@@ -2,8 +2,11 @@
 
 A table has a common limit, of which anybody may take what is free. From feature level 12 on, each
 tenant also has a guaranteed share, which it can use however full the others have made the table.
-So a table holds at most its limit plus one share for each tenant, and nothing is ever evicted to
-make room. Everything that belongs to no tenant has one share together.
+So a table holds at most its limit plus one share for each tenant. Everything that belongs to no
+tenant has one share together.
+
+A table that keeps only the latest rows, such as finished workflows, forgets those of the owner that
+has the most.
 """
 
 from __future__ import annotations
@@ -48,6 +51,10 @@ class Usage:
         if self.total + amount <= limit:
             return True
         return state.level >= ISOLATION and self.of_tenant(state, owner) + amount <= share
+
+    def largest(self) -> str:
+        """The owner that has the most. A table that forgets old rows takes them from this one."""
+        return max(zip(self.by_owner.values(), self.by_owner, strict=True))[1]
 
     def of_tenant(self, state: State, owner: str) -> int:
         """What counts against the share of this owner. An owner that is not a tenant, such as

@@ -5,6 +5,7 @@ The leader computes when they fire; the launching itself is in `occurrences`.
 
 from __future__ import annotations
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.registry import reduces
 from cluster.machine.commands import (
     DeleteSchedule,
@@ -200,6 +201,8 @@ def pause_schedule(state: State, command: PauseSchedule, effects: Effects) -> Re
     row = _expected_row(state, command)
     if isinstance(row, Rejected):
         return row
+    if row.paused and row.note == command.note and state.level >= ISOLATION:
+        return DONE  # a repeated request
     unplan(state, row)
     row.paused, row.note = True, command.note
     record(state, row, effects, "paused", reason=command.note)

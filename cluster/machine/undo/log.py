@@ -15,7 +15,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.records import lists_by_weight
+from cluster.machine.base.shares import Usage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import letter_weight
 from cluster.machine.undo.former import (
@@ -161,6 +163,7 @@ class UndoLog:
         self._undone_by: dict[int, range] = {}  # by function: the jobs that take back its calls
         self._ran: dict[int, int] = {}  # by job: the entry
         self._bytes = Counter[str]()  # by tenant
+        self._counts = Usage()  # of entries
 
     def __len__(self) -> int:
         return len(self.entries) + sum(map(len, self.pages.values()))
@@ -173,7 +176,9 @@ class UndoLog:
             yield UndoRecord([], some)
 
     def load(self, record: UndoRecord) -> None:
-        self.entries.update((entry.id, entry) for entry in record.entries)
+        for entry in record.entries:
+            self.entries[entry.id] = entry
+            self._counts.add(entry.tenant)
         for page in record.pages:
             self._put(page)
 
@@ -182,10 +187,13 @@ class UndoLog:
 
     # -- writing -----------------------------------------------------------------------------------
 
-    def open(self, entry: UndoEntry) -> None:
+    def open(self, state: State, entry: UndoEntry) -> None:
+        """If there are too many entries, the tenant that has the most loses its oldest."""
+        if len(self.entries) >= ENTRIES_MAX:
+            tenant = self._counts.largest() if state.level >= ISOLATION else None
+            self.drop(next(old.id for old in self.entries.values() if tenant in (None, old.tenant)))
         self.entries[entry.id] = entry
-        if len(self.entries) > ENTRIES_MAX:
-            self.drop(next(iter(self.entries)))
+        self._counts.add(entry.tenant)
 
     def keep_live(
         self, state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
@@ -369,7 +377,8 @@ class UndoLog:
     def drop(self, undo_id: int) -> None:
         for number in [*self.pages.get(undo_id, ())]:
             self.take(undo_id, number)
-        self.entries.pop(undo_id, None)
+        if (entry := self.entries.pop(undo_id, None)) is not None:
+            self._counts.add(entry.tenant, -1)
 
     def set_back(self, shift: Shift) -> None:
         """What was written down is full of moments of the wrong time."""

@@ -54,7 +54,7 @@ def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     undo_id = state.next_job_id
     state.next_job_id += 1  # an id that no job has
     entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
-    state.tables[UndoLog].open(entry)
+    state.tables[UndoLog].open(state, entry)
     state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + KEPT_MS)
     return Numbered(undo_id)
 

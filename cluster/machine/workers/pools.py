@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.registry import Rows
+from cluster.machine.base.shares import prefix_owner
 from cluster.machine.model import WorkerSpec
 from cluster.plan import Ms
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 POOL = "pool"  # the label by which users tell their pools apart
 PAST_MAX = 100  # the names are the users'; who has been away for longest is forgotten
+PAST_SHARE = 5  # that each tenant keeps beyond that limit
 
 PoolKey = tuple[str, tuple[str, ...], tuple[str, ...]]
 
@@ -50,15 +52,25 @@ class PastPools(Rows[PoolKey, PastPool]):
         key = pool_of(row.spec)
         self._rows.pop(key, None)
         self._rows[key] = row
-        if len(self._rows) > PAST_MAX:
+
+    def make_room(self, state: State) -> None:
+        """If there are too many pools, the tenant that has the most loses the one that left first.
+        Each tenant keeps a few, however many tenants there are."""
+        if len(self._rows) <= PAST_MAX:
+            return
+        if state.level < ISOLATION:
             del self._rows[next(iter(self._rows))]
+            return
+        tenants, of_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
+        for key in self._rows:
+            owner = prefix_owner(key[1][0]) if key[1] else ""
+            of_tenant.setdefault(owner if owner in tenants else "", []).append(key)
+        if len(most := max(of_tenant.values(), key=len)) > PAST_SHARE:
+            del self._rows[most[0]]
 
     def forget_tenant(self, tenant: str) -> None:
         for key in [key for key in self._rows if key[1][0].startswith(f"{tenant}.")]:
             del self._rows[key]
-
-    def check(self) -> None:
-        assert len(self._rows) <= PAST_MAX, "too many pools are remembered"
 
 
 def have_served(state: State, queue: str, name: str) -> bool:
@@ -73,3 +85,4 @@ def remember(state: State, spec: WorkerSpec) -> None:
     """A worker has left."""
     if state.level >= RELAYS:
         state.tables[PastPools].put(PastPool(spec, state.now_ms))
+        state.tables[PastPools].make_room(state)

@@ -216,8 +216,7 @@ class WorkflowTable:
             if len(self._over) > KEPT_MAX:
                 _, owner = max(zip(map(len, self._over_of.values()), self._over_of, strict=True))
             else:
-                sizes = self._over_bytes.by_owner
-                _, owner = max(zip(sizes.values(), sizes, strict=True))
+                owner = self._over_bytes.largest()
             if (oldest := next(iter(self._over_of[owner]))) != ended.id:
                 return oldest
         return next(iter(self._over))
