@@ -48,9 +48,10 @@ PLAIN: dict[str, str] = {
 }  # fmt: skip
 # Places that differ from the rule for their field's name: route, then JSON pointer.
 ALWAYS_HIDDEN = {"POST /v1/steps /moves/0/name", "POST /v1/steps /moves/0/question/note"}
-# Text that is encrypted on disk, and shown to keys without payloads all the same.
+# Text that is not readable on disk, but is shown to keys without payloads all the same.
 SHOWN: dict[str, str] = {
     "POST /v1/steps /moves/0/name": "Operators see which step a function has reached.",
+    "PUT /v1/jobs/{job_id}/progress /message": "It is a status line for operators, like a note.",
 }
 NOT_READ: dict[str, str] = {
     "GET /v1/workers/stream": "It is the socket of workers, which a viewer cannot open.",

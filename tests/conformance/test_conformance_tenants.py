@@ -219,7 +219,7 @@ async def deletion_faults(site: Site, tenant: str) -> list[str]:
     await use_everything(caller)
     await dead_job(caller)
     await _end_all_work(site, tenant)
-    undos = (await site.admin.must("GET", "/v1/undo?limit=500"))["items"]
+    undos = (await site.admin.must("GET", "/v1/undo"))["items"]
     await site.admin.must("DELETE", f"/v1/tenants/{tenant}")
     for entry in undos:
         await site.admin.request("POST", f"/v1/undo/{entry['id']}", {})

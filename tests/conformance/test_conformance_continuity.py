@@ -1,0 +1,342 @@
+"""Work in progress continues to its end after a restart, a snapshot install, a new member and a
+restore.
+
+Each kind of work begins, stands still while the cluster is disturbed, and then has to finish on the
+node that leads afterwards. Together the kinds must have rows in every replicated table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from conformance_examples import FAR, HOOK_SECRET
+from conformance_site import ENCRYPTED, Caller, Site, require_none, until
+
+from cluster.backup.opening import open_bundle
+from cluster.backup.restore import restore
+from cluster.machine.rules import Rules
+from cluster.machine.nouns import NOUNS
+from quorate import Context, Scheduler, Worker
+
+QUEUE = "work"
+app = Scheduler()
+heard: asyncio.Queue[Any]  # what `tell` was given, in order; each test has its own
+
+
+@app.task(queue=QUEUE)
+async def echo(value: Any = None) -> Any:
+    return value
+
+
+@app.task(queue=QUEUE)
+async def tell(of: str = "", event: str = "", body: Any = None, job: Any = None) -> None:
+    heard.put_nowait([of, event, body])
+
+
+@app.task(queue=QUEUE)
+async def resume(ctx: Context) -> Any:
+    return ctx.last_checkpoint
+
+
+@app.task(queue=QUEUE)
+async def converse(ctx: Context) -> Any:
+    first = await ctx.run("first", lambda: ctx.attempt)
+    early = await ctx.event("early", "early")
+    answer = await ctx.ask("Go on?", bool)
+    return [first, early and early.payload, answer and answer.value]
+
+
+@app.task(queue=QUEUE)
+async def delegate(ctx: Context) -> Any:
+    return await ctx.call("child", child, "called")
+
+
+@app.task(queue="held")
+async def child(value: str) -> str:
+    return value
+
+
+# A kind of work runs until its `yield` before the disturbance, and from there to its end after it.
+Work = Callable[[Caller], AsyncIterator[None]]
+KINDS: list[Work] = []
+
+
+def kind(work: Work) -> Work:
+    KINDS.append(work)
+    return work
+
+
+async def submit(caller: Caller, name: str = "echo", queue: str = "held", **fields: Any) -> str:
+    """The queue `held` is paused until after the disturbance."""
+    job = {"name": name, "queue": queue, **fields}
+    return str((await caller.must("POST", "/v1/jobs", job))["job_id"])
+
+
+async def output(caller: Caller, job_id: str) -> Any:
+    job = await caller.must("GET", f"/v1/jobs/{job_id}?wait=60")
+    assert job["status"] == "completed", job
+    return job["output"]
+
+
+async def taken_by_hand(caller: Caller, name: str, queue: str, **fields: Any) -> dict[str, Any]:
+    """A job that runs at a worker which polls."""
+    await submit(caller, name, queue, **fields)
+    worker = await caller.must("POST", "/v1/workers", {"queues": [queue], "tasks": [name]})
+    path = f"/v1/workers/{worker['worker_id']}"
+    (job,) = (await caller.must("POST", f"{path}/poll", {"wait": 20}))["jobs"]
+    return {**job, "worker": path}
+
+
+async def told(what: str) -> None:
+    """Waits for a call of `tell` that has this text in its arguments."""
+    while what not in json.dumps(await heard.get()):
+        pass
+
+
+@kind
+async def jobs_with_keys_locks_and_limits(caller: Caller) -> AsyncIterator[None]:
+    await caller.must("PATCH", "/v1/queues/held", {"concurrency": 2, "rate": "1000/s"})
+    more = {"keys": {"customer": "ann"}, "locks": ["ledger"], "description": "d"}
+    ids = [await submit(caller, payload=number, **more) for number in range(3)]
+    yield
+    assert [await output(caller, job_id) for job_id in ids] == [0, 1, 2]
+
+
+@kind
+async def jobs_in_order(caller: Caller) -> AsyncIterator[None]:
+    line = {"unique_key": "line", "on_conflict": "in_strict_order"}
+    ids = [await submit(caller, payload=number, **line) for number in range(3)]
+    yield
+    assert [await output(caller, job_id) for job_id in ids] == [0, 1, 2]
+
+
+@kind
+async def a_dependent_job_and_its_follow_up(caller: Caller) -> AsyncIterator[None]:
+    then = {"name": "tell", "queue": QUEUE, "payload": {"of": "follow-up"}}
+    await submit(caller, queue=QUEUE, depends_on=[await submit(caller)], on_success=then)
+    yield
+    await told("follow-up")
+
+
+@kind
+async def a_job_with_a_checkpoint(caller: Caller) -> AsyncIterator[None]:
+    job = await taken_by_hand(caller, "resume", "byhand")
+    path, attempt = f"/v1/jobs/{job['job_id']}", {"attempt": job["attempt"]}
+    await caller.must("PUT", f"{path}/checkpoint", attempt | {"checkpoint": "half"})
+    await caller.must("PUT", f"{path}/fail", attempt | {"error": "e", "retryable": False})
+    await caller.must("DELETE", job["worker"])
+    yield
+    await caller.must("POST", f"{path}/retry", {"queue": QUEUE})
+    assert await output(caller, job["job_id"]) == "half"
+
+
+@kind
+async def a_job_that_is_running(caller: Caller) -> AsyncIterator[None]:
+    job = await taken_by_hand(caller, "echo", "later", payload="again")
+    yield
+    await caller.request("DELETE", job["worker"])  # a restore has removed it already
+    assert await output(caller, job["job_id"]) == "again"
+
+
+@kind
+async def a_cancellation_that_is_undone(caller: Caller) -> AsyncIterator[None]:
+    job_id = await submit(caller, payload="back")
+    undo = (await caller.must("POST", "/v1/jobs/cancel", {"ids": [job_id]}))["undo"]
+    yield
+    await caller.must("POST", f"/v1/undo/{undo}", {})
+    assert await output(caller, job_id) == "back"
+
+
+@kind
+async def a_workflow_that_waits_and_fans_out(caller: Caller) -> AsyncIterator[None]:
+    steps = [
+        {"id": "go", "wait_for": {"event": "go"}},
+        {"id": "list", "name": "echo", "queue": "held", "payload": [1, 2]},
+        {"id": "each", "name": "echo", "queue": QUEUE, "each": "list", "after": ["go", "list"]},
+    ]
+    flow = await caller.must("POST", "/v1/workflows", {"name": "w", "steps": steps})
+    yield
+    await caller.must("POST", "/v1/events/go", {})
+    ended = await caller.must("GET", f"/v1/workflows/{flow['id']}?wait=60")
+    assert ended["status"] == "completed"
+
+
+@kind
+async def a_durable_function_that_asks(caller: Caller) -> AsyncIterator[None]:
+    job_id, node = await submit(caller, "converse", QUEUE), caller.site.node
+    await caller.must("POST", "/v1/events/early", {"payload": "sent"})
+    await until(node, lambda: node.raft.state.tables.functions.questions.open)
+    yield
+    while not (asked := (await caller.must("GET", "/v1/questions"))["items"]):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)  # after a restore the function asks again
+    await caller.must("POST", f"/v1/questions/{asked[0]['id']}/answer", {"value": True})
+    assert await output(caller, job_id) == [1, "sent", True]
+
+
+@kind
+async def a_durable_function_that_calls(caller: Caller) -> AsyncIterator[None]:
+    job_id, node = await submit(caller, "delegate", QUEUE), caller.site.node
+    await until(node, lambda: len(node.raft.state.tables.callers))
+    yield
+    assert await output(caller, job_id) == "called"
+
+
+@kind
+async def a_schedule_with_a_follow_up(caller: Caller) -> AsyncIterator[None]:
+    then = {"name": "tell", "queue": QUEUE, "payload": {"of": "schedule"}}
+    await caller.must(
+        "PUT", "/v1/schedules/s", {"name": "echo", "queue": QUEUE, "on_success": then, **FAR}
+    )
+    yield
+    await caller.must("POST", "/v1/schedules/s/trigger", {})
+    await told("schedule")
+
+
+@kind
+async def a_rule_a_hook_and_a_template(caller: Caller) -> AsyncIterator[None]:
+    job = {"name": "tell", "queue": QUEUE}
+    await caller.must("PUT", "/v1/rules/r", {"event": "ruled", "job": job})
+    await caller.must("PUT", "/v1/hooks/h", {"sender": "token", "secret": HOOK_SECRET, "job": job})
+    await caller.must("PUT", "/v1/templates/t", {"job": {**job, "payload": {"of": "template"}}})
+    yield
+    await caller.must("POST", "/v1/events/ruled", {})
+    await told("ruled")
+    token = {"X-Gitlab-Token": HOOK_SECRET}
+    await caller.request("POST", f"/v1/hooks/{caller.tenant}.h", {"of": "hook"}, token)
+    await told("hook")
+    await caller.must("POST", "/v1/templates/t/submit", {})
+    await told("template")
+
+
+@kind
+async def a_lock_that_is_held(caller: Caller) -> AsyncIterator[None]:
+    first = await caller.must("POST", "/v1/locks/l", {"owner": "a", "ttl_seconds": 600})
+    yield
+    await caller.request("DELETE", "/v1/locks/l?owner=a")  # a restore may have released it
+    assert (await caller.must("POST", "/v1/locks/l", {"owner": "b"}))["fence"] > first["fence"]
+
+
+@kind
+async def an_open_circuit_breaker(caller: Caller) -> AsyncIterator[None]:
+    await caller.must("POST", "/v1/tasks/child/breaker", {"open": True})
+    job_id = await submit(caller, "child", payload="closed")
+    yield
+    await caller.must("POST", "/v1/tasks/child/breaker", {"open": False})
+    assert await output(caller, job_id) == "closed"
+
+
+@kind
+async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
+    await caller.must("PUT", "/v1/secrets/s", {"value": "x" * 8})
+    await caller.must("PUT", "/v1/channels/c", {"kind": "webhook", "url": caller.site.url})
+    await caller.must("PUT", "/v1/alerts/a", {"watch": "waiting", "limit": 10**6, "queue": "*"})
+    address = (await caller.must("PUT", "/v1/checkins/c", FAR))["path"]
+    yield
+    await caller.must("POST", address)
+    assert (await caller.must("GET", "/v1/checkins/c"))["state"] == "ok"
+    for listed in ("secrets", "channels", "alerts"):
+        assert len((await caller.must("GET", f"/v1/{listed}"))["items"]) == 1
+
+
+# Tables in which no kind of work has a row, and why.
+NO_WORK = "No work waits on it; test_snapshot shows that it is stored and loaded."
+UNUSED: dict[str, str] = {
+    **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
+    "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
+    "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",
+    "relays": "It needs a database; see test_outbox_kills.",
+    "stopping": "A row lasts only until a worker has stopped a cancelled job; see test_holding.",
+}
+
+
+# -- disturbances: each leaves `site.node` at the node that leads afterwards ---------------------
+
+
+async def restart(site: Site) -> None:
+    await site.node.stop()
+    await site.node.start()
+
+
+async def _hand_over_to_new_member(site: Site) -> None:
+    old = site.node
+    settings = site.settings("second", join=True, peers=(old.settings.advertise,))
+    new = await site.start(settings)
+    await site.admin.must("POST", "/v1/cluster/members", {"id": settings.advertise})
+    await until(old, lambda: settings.advertise in old.raft.voters())
+    await site.admin.must("POST", "/v1/cluster/transfer", {"to": settings.advertise})
+    site.node = new
+
+
+async def new_member(site: Site) -> None:
+    await _hand_over_to_new_member(site)
+    assert site.node.raft.consensus.newest_snapshot() is None, "it was to replay the log"
+
+
+async def snapshot_install(site: Site) -> None:
+    await site.node.raft.consensus.snapshot_now()
+    await restart(site)  # now the log before the snapshot is gone
+    await site.node.ready()
+    await _hand_over_to_new_member(site)
+    assert site.node.raft.consensus.newest_snapshot() is not None, "it was to get a snapshot"
+
+
+async def restore_backup(site: Site) -> None:
+    path, settings = await site.backup(), site.settings("restored")
+    await site.node.stop()
+    with open_bundle(path) as bundle:
+        restore(bundle, settings, None, 1_000_000)
+    site.node = await site.start(settings)
+
+
+async def continuity_faults(
+    site: Site, disturb: Callable[[Site], Awaitable[None]], kinds: list[Work], seconds: float = 6
+) -> list[str]:
+    global heard
+    heard = asyncio.Queue()
+    caller = await site.tenant(ENCRYPTED)
+    await caller.must("POST", "/v1/queues/held/pause", {})
+    begun = {work.__name__: work(caller) for work in kinds}
+    async with AsyncExitStack() as workers:
+
+        async def start_worker(*queues: str) -> None:
+            worker = Worker(app, nodes=site.url, key=caller.key, queues=queues, grace_seconds=0)
+            await workers.enter_async_context(worker)
+
+        await start_worker(QUEUE)
+        for work in begun.values():
+            await anext(work)
+        empty = {table.section for noun in NOUNS for table in noun.tables} - site.sections().keys()
+        assert kinds is not KINDS or empty <= UNUSED.keys(), "no kind of work has a row there"
+        await workers.aclose()
+        await disturb(site)
+        await site.node.ready()
+        await until(site.node, lambda: site.node.raft.is_leader)
+        await start_worker(QUEUE, "held", "later")
+        await caller.must("POST", "/v1/queues/held/resume", {})
+        faults = []
+        for name, work in reversed(begun.items()):
+            try:
+                await asyncio.wait_for(anext(work, None), seconds)
+            except (AssertionError, TimeoutError) as error:
+                faults.append(f"{name} did not finish: {error!r}")
+        return faults
+
+
+@pytest.mark.parametrize("disturb", [restart, new_member, snapshot_install, restore_backup])
+async def test_work_in_progress_continues_to_its_end(
+    site: Site, disturb: Callable[[Site], Awaitable[None]]
+) -> None:
+    require_none(await continuity_faults(site, disturb, KINDS))
+
+
+async def test_a_planted_table_that_is_not_restored_is_found(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Rules, "load", lambda self, rows: None)
+    kinds = [a_rule_a_hook_and_a_template]
+    assert await continuity_faults(site, restore_backup, kinds, seconds=0.5)
