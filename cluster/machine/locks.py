@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered, Search, names_after
 from cluster.machine.base.registry import Rows, reduces
@@ -420,11 +420,15 @@ def _look(state: State, command: SizeLock) -> tuple[str, Any]:
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Who has a lock or waits for it is not asked: only its size was set by somebody."""
-    for row in [*state.tables.locks.rows()]:
-        if row.size > 1 and row.name.startswith(f"{tenant}."):
+    """The tenant's locks are released, so that the next tenant of that name does not wait for them.
+    Below level ISOLATION only their sizes are reset. A running job keeps what it holds."""
+    for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
+        if state.level >= ISOLATION:
+            of_jobs = tuple(holder for holder in row.holders if not holder.ttl_ms)
+            _pass_on(state, replace(row, holders=of_jobs, queue=(), size=1), effects)
+        elif row.size > 1:
             size_lock(state, SizeLock(row.name, 1), effects)
-            yield
+        yield
 
 
 # -- views ---------------------------------------------------------------------------------------

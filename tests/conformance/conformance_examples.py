@@ -6,7 +6,6 @@ that its schema allows. What its path names is made first: see `_subject_of`.
 
 from __future__ import annotations
 
-import copy
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
@@ -288,7 +287,8 @@ EXAMPLES: dict[str, Example] = {
     "PUT /v1/schedules/{schedule_id}": Example(body=JOB | FAR, variants=(JOB | FAR | LINKED,)),
     "POST /v1/schedules/{schedule_id}/trigger": Example(body={"overlap": "allow_all"}),
     "POST /v1/schedules/{schedule_id}/backfill": Example(
-        old_schedule, {"from": "2000-01-01T00:00:00Z", "to": "2025-01-01T00:00:00Z", "per_minute": 1}
+        old_schedule,
+        {"from": "2000-01-01T00:00:00Z", "to": "2025-01-01T00:00:00Z", "per_minute": 1}
     ),
     "PUT /v1/templates/{name}": Example(
         body={"job": JOB}, variants=({"schedule": JOB | FAR}, {"workflow": FLOW})
@@ -303,7 +303,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/hooks/{name}": Example(hook, {"body": "b"}, headers={"X-Gitlab-Token": HOOK_SECRET}),
     "POST /v1/checkins/{name}/{secret}": Example(body={"body": "b"}),
     "POST /v1/checkins/{name}/{secret}/{ending}": Example(body={"body": "b"}),
-    "PUT /v1/channels/{name}": Example(body={"kind": "webhook", "url": "{own_url}"}),
+    "PUT /v1/channels/{name}": Example(body={"kind": "webhook", "url": "{receiver}"}),
     "PUT /v1/alerts/{name}": Example(body={"watch": "waiting", "limit": 10**6, "queue": "{queue}"}),
     "POST /v1/locks/{name}": Example(nothing, {"owner": "o", "ttl_seconds": 600}),
     "PUT /v1/locks/{name}": Example(held_lock),
@@ -352,7 +352,7 @@ async def prepared(route: str, owner: Caller, body: Any = None) -> Prepared:
     method, path = route.split()
     example = EXAMPLES.get(route, Example())
     names = {name: owner.new_name() for name in ("name", *re.findall(r"\{(\w+)\}", path))}
-    names |= {"queue": owner.queue, "own_url": f"{owner.site.url}/livez"}
+    names |= {"queue": owner.queue, "receiver": owner.site.receiver}
     names |= await (example.subject or _subject_of(route))(owner)
     body = _filled(bodies(route)[0] if body is None else body, names)
     path = path.format(**names) + example.query
@@ -462,9 +462,15 @@ def _with_text(
                 yield pointer, {**(value or {}), "field": changed}
         elif kind == "string":
             yield (), text
-        elif kind is None and value and isinstance(value, dict):
-            for name in value:
-                for pointer, changed in _with_text({}, value[name], text, depth):
-                    yield (name, *pointer), {**copy.deepcopy(value), name: changed}
         elif kind is None:
-            yield (), text if isinstance(value, str) else {"text": text}
+            yield from _with_text_in_json(value, text)
+
+
+def _with_text_in_json(value: Any, text: str) -> Iterator[tuple[Pointer, Any]]:
+    """For free-form JSON, where only the example shows what has a meaning."""
+    if value and isinstance(value, dict):
+        for name in value:
+            for pointer, changed in _with_text_in_json(value[name], text):
+                yield (name, *pointer), {**value, name: changed}
+    else:
+        yield (), text if isinstance(value, str) else {"text": text}

@@ -4,21 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
 import msgspec
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
+from cluster.consensus import ConsensusConfig
 from cluster.machine import snapshot
+from cluster.machine.levels import OWN, Support
 from cluster.node import Node
 from cluster.settings import Settings
 from quorate.testing import free_port
 
 ENCRYPTED = "sealedtenant"  # the tenant for which the nodes have an encryption key
 ENCRYPTION_KEYS = f"{'ab' * 32}\n{ENCRYPTED}={'cd' * 32}\n"
+
+
+class ShortLogNode(Node):
+    """Keeps hardly any log behind a snapshot, so that a new member has to install that."""
+
+    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
+        return replace(super()._consensus_config(support), trailing_entries=1)
 
 
 class Answer(NamedTuple):
@@ -66,6 +78,7 @@ class Site:
 
     node: Node
     admin: Caller
+    receiver: str  # the address of a server that accepts the messages of channels
 
     def __init__(self, folder: Path, session: aiohttp.ClientSession, stack: AsyncExitStack) -> None:
         self.folder, self.session, self._stack = folder, session, stack
@@ -91,7 +104,7 @@ class Site:
         return Settings(**usual | more)
 
     async def start(self, settings: Settings) -> Node:
-        return await self._stack.enter_async_context(Node(settings))
+        return await self._stack.enter_async_context(ShortLogNode(settings))
 
     async def caller(self, role: str = "admin", tenant: str = "", **fields: Any) -> Caller:
         """A client with a new key."""
@@ -123,22 +136,28 @@ class Site:
         return path
 
 
+async def _accept(request: web.BaseRequest) -> web.Response:
+    return web.Response()
+
+
 @asynccontextmanager
 async def running_site(folder: Path) -> AsyncIterator[Site]:
     """One node that asks for keys."""
     async with AsyncExitStack() as stack:
         site = Site(folder, await stack.enter_async_context(aiohttp.ClientSession()), stack)
+        receiver = await stack.enter_async_context(RawTestServer(_accept))
+        site.receiver = str(receiver.make_url("/"))
         site.node = await site.start(site.settings("first"))
         await site.node.ready()
-        await until(site.node, lambda: site.node.raft.feature_level == Node.highest_level)
+        await until(lambda: site.node.raft.feature_level == Node.highest_level)
         first = await Caller(site, "").must("POST", "/v1/access/init", {"grace_seconds": 0})
         site.admin = Caller(site, first["key"])
         await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})
         yield site
 
 
-async def until(node: Node, holds: Any, seconds: float = 60.0) -> None:
-    """Waits until the node's state has a property. Not every change of it is signalled."""
+async def until(holds: Callable[[], object], seconds: float = 60.0) -> None:
+    """Waits until a condition holds. Not every change of a node is signalled."""
     async with asyncio.timeout(seconds):
         while not holds():  # noqa: ASYNC110
             await asyncio.sleep(0.01)

@@ -19,13 +19,13 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.backup.opening import open_bundle
 from cluster.backup.restore import restore
-from cluster.machine.rules import Rules
 from cluster.machine.nouns import NOUNS
+from cluster.machine.rules import Rules
 from quorate import Context, Scheduler, Worker
 
 QUEUE = "work"
 app = Scheduler()
-heard: asyncio.Queue[Any]  # what `tell` was given, in order; each test has its own
+heard: list[Any] = []  # what `tell` was given
 
 
 @app.task(queue=QUEUE)
@@ -35,7 +35,7 @@ async def echo(value: Any = None) -> Any:
 
 @app.task(queue=QUEUE)
 async def tell(of: str = "", event: str = "", body: Any = None, job: Any = None) -> None:
-    heard.put_nowait([of, event, body])
+    heard.append([of, event, body])
 
 
 @app.task(queue=QUEUE)
@@ -46,8 +46,8 @@ async def resume(ctx: Context) -> Any:
 @app.task(queue=QUEUE)
 async def converse(ctx: Context) -> Any:
     first = await ctx.run("first", lambda: ctx.attempt)
-    early = await ctx.event("early", "early")
-    answer = await ctx.ask("Go on?", bool)
+    early = await ctx.event("early", timeout="1h")
+    answer = await ctx.ask("Go on?", bool, timeout="1h")
     return [first, early and early.payload, answer and answer.value]
 
 
@@ -94,8 +94,7 @@ async def taken_by_hand(caller: Caller, name: str, queue: str, **fields: Any) ->
 
 async def told(what: str) -> None:
     """Waits for a call of `tell` that has this text in its arguments."""
-    while what not in json.dumps(await heard.get()):
-        pass
+    await until(lambda: what in json.dumps(heard))
 
 
 @kind
@@ -170,7 +169,7 @@ async def a_workflow_that_waits_and_fans_out(caller: Caller) -> AsyncIterator[No
 async def a_durable_function_that_asks(caller: Caller) -> AsyncIterator[None]:
     job_id, node = await submit(caller, "converse", QUEUE), caller.site.node
     await caller.must("POST", "/v1/events/early", {"payload": "sent"})
-    await until(node, lambda: node.raft.state.tables.functions.questions.open)
+    await until(lambda: node.raft.state.tables.functions.questions.open)
     yield
     while not (asked := (await caller.must("GET", "/v1/questions"))["items"]):  # noqa: ASYNC110
         await asyncio.sleep(0.01)  # after a restore the function asks again
@@ -181,7 +180,7 @@ async def a_durable_function_that_asks(caller: Caller) -> AsyncIterator[None]:
 @kind
 async def a_durable_function_that_calls(caller: Caller) -> AsyncIterator[None]:
     job_id, node = await submit(caller, "delegate", QUEUE), caller.site.node
-    await until(node, lambda: len(node.raft.state.tables.callers))
+    await until(lambda: len(node.raft.state.tables.callers))
     yield
     assert await output(caller, job_id) == "called"
 
@@ -233,7 +232,7 @@ async def an_open_circuit_breaker(caller: Caller) -> AsyncIterator[None]:
 @kind
 async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
     await caller.must("PUT", "/v1/secrets/s", {"value": "x" * 8})
-    await caller.must("PUT", "/v1/channels/c", {"kind": "webhook", "url": caller.site.url})
+    await caller.must("PUT", "/v1/channels/c", {"kind": "webhook", "url": caller.site.receiver})
     await caller.must("PUT", "/v1/alerts/a", {"watch": "waiting", "limit": 10**6, "queue": "*"})
     address = (await caller.must("PUT", "/v1/checkins/c", FAR))["path"]
     yield
@@ -267,22 +266,20 @@ async def _hand_over_to_new_member(site: Site) -> None:
     settings = site.settings("second", join=True, peers=(old.settings.advertise,))
     new = await site.start(settings)
     await site.admin.must("POST", "/v1/cluster/members", {"id": settings.advertise})
-    await until(old, lambda: settings.advertise in old.raft.voters())
+    await until(lambda: settings.advertise in old.raft.voters())
     await site.admin.must("POST", "/v1/cluster/transfer", {"to": settings.advertise})
     site.node = new
 
 
 async def new_member(site: Site) -> None:
     await _hand_over_to_new_member(site)
-    assert site.node.raft.consensus.newest_snapshot() is None, "it was to replay the log"
+    assert site.node.raft.consensus.newest_snapshot is None, "it was to replay the log"
 
 
 async def snapshot_install(site: Site) -> None:
     await site.node.raft.consensus.snapshot_now()
-    await restart(site)  # now the log before the snapshot is gone
-    await site.node.ready()
     await _hand_over_to_new_member(site)
-    assert site.node.raft.consensus.newest_snapshot() is not None, "it was to get a snapshot"
+    assert site.node.raft.consensus.newest_snapshot is not None, "it was to get a snapshot"
 
 
 async def restore_backup(site: Site) -> None:
@@ -294,17 +291,16 @@ async def restore_backup(site: Site) -> None:
 
 
 async def continuity_faults(
-    site: Site, disturb: Callable[[Site], Awaitable[None]], kinds: list[Work], seconds: float = 6
+    site: Site, disturb: Callable[[Site], Awaitable[None]], kinds: list[Work], seconds: float = 30
 ) -> list[str]:
-    global heard
-    heard = asyncio.Queue()
+    heard.clear()
     caller = await site.tenant(ENCRYPTED)
     await caller.must("POST", "/v1/queues/held/pause", {})
     begun = {work.__name__: work(caller) for work in kinds}
     async with AsyncExitStack() as workers:
 
         async def start_worker(*queues: str) -> None:
-            worker = Worker(app, nodes=site.url, key=caller.key, queues=queues, grace_seconds=0)
+            worker = Worker(app, nodes=site.url, key=caller.key, queues=queues, grace=0)
             await workers.enter_async_context(worker)
 
         await start_worker(QUEUE)
@@ -315,7 +311,7 @@ async def continuity_faults(
         await workers.aclose()
         await disturb(site)
         await site.node.ready()
-        await until(site.node, lambda: site.node.raft.is_leader)
+        await until(lambda: site.node.raft.is_leader)
         await start_worker(QUEUE, "held", "later")
         await caller.must("POST", "/v1/queues/held/resume", {})
         faults = []

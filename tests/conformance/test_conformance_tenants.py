@@ -16,7 +16,7 @@ from conformance_examples import (
     use_everything,
     writes,
 )
-from conformance_site import ENCRYPTED, Caller, Site, require_none
+from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
@@ -65,9 +65,12 @@ FILLED_BY: dict[str, list[Filling]] = {
         })
     ],
     "workflows": [
-        Filling("POST /v1/workflows", _small("workflows.table", "WORKFLOWS_MAX", "WORKFLOWS_SHARE")),
         Filling(
-            "POST /v1/workflows/{workflow_id}/cancel", {f"{MACHINE}.workflows.table.KEPT_MAX": LIMIT}
+            "POST /v1/workflows", _small("workflows.table", "WORKFLOWS_MAX", "WORKFLOWS_SHARE")
+        ),
+        Filling(
+            "POST /v1/workflows/{workflow_id}/cancel",
+            {f"{MACHINE}.workflows.table.KEPT_MAX": LIMIT},
         ),
     ],
     "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
@@ -89,7 +92,7 @@ NOT_FILLED: dict[str, str] = {
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",
-    "questions": "Open ones count with `functions`. Of ended ones it keeps only a note for late answers.",
+    "questions": "Open ones count with `functions`. An ended one is only a note for late answers.",
     "relays": "Its limit counts for each tenant by itself.",
     "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
     "incidents": "Only the leader opens incidents; see test_many_alerts.",
@@ -195,6 +198,8 @@ OUTLIVES_TENANT: dict[str, str] = {
 # Lists in which a new tenant of the same name may see something, and why.
 NOT_EMPTY: dict[str, str] = {
     "GET /v1/keys": "It has its own key.",
+    "GET /v1/audit": "It sees that its own key was made.",
+    "GET /v1/scaling": "The leader computes it at most once a second, from the state.",
     "GET /v1/tenants": "It sees itself.",
     "GET /v1/jobs": "Finished jobs leave each node's history within minutes; see test_erasing.",
 }
@@ -210,8 +215,10 @@ async def _end_all_work(site: Site, tenant: str) -> None:
         await admin.request("POST", f"/v1/workflows/{flow['id']}/cancel", {})
     for worker in (await admin.must("GET", "/v1/workers?limit=500"))["items"]:
         await admin.must("DELETE", f"/v1/workers/{worker['id']}")
-    while ids := [str(job_id) for job_id in site.node.raft.state.tables.jobs]:
+    jobs = site.node.raft.state.tables.jobs
+    while ids := [str(i) for i in [*jobs] if jobs[i].kind.spec.queue.startswith(prefix)]:
         await admin.must("POST", "/v1/jobs/cancel", {"ids": ids})  # then the follow-up jobs
+    await until(lambda: not jobs)  # messages to its channels are delivered
 
 
 async def deletion_faults(site: Site, tenant: str) -> list[str]:

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows
 from cluster.machine.jobs.storage.groups import JobGroup
@@ -23,6 +23,7 @@ from cluster.machine.results import Rejected
 from cluster.plan import Count, Id, Ms
 
 if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
@@ -176,6 +177,15 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
     return f"question {command.question_id}", told
 
 
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """The tenant's ended questions. Its open ones have ended with their jobs."""
+    if state.level >= ISOLATION:
+        ended = state.tables[Questions].ended
+        for row in [row for row in ended.values() if row.queue.startswith(f"{tenant}.")]:
+            del ended[row.id]
+            yield
+
+
 NOUN = Noun(
     name="question",
     level=RELAYS,
@@ -184,6 +194,7 @@ NOUN = Noun(
     audited={AnswerQuestion: "answer"},
     reducers=("durable.answering",),
     look=_look,
+    forget=_forget,
     refusals={
         Rejected.UNKNOWN: ("unknown_question", "no question has this id, or it was long ago"),
     },

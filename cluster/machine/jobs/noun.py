@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.levels import BASE_LEVEL, HOLDS, MANY, PROMPT, RELAYS, SHARING
+from cluster.machine.base.levels import BASE_LEVEL, HOLDS, ISOLATION, MANY, PROMPT, RELAYS, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.jobs.commands import (
     AssignJobs,
@@ -36,6 +37,7 @@ from cluster.machine.jobs.turns import Turns
 from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
 IDS_SHOWN_MAX = 20
@@ -57,6 +59,22 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
         "payload_crc32": zlib.crc32(job.payload),
     }
     return jobs_named([command.job_id]), shown
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """What the tenant's finished jobs and workflows have left: idle queues, and unique keys that
+    would make the next tenant of that name get an old job in place of a new one."""
+    yield from forget_relays(state, tenant, effects)
+    tables, prefix = state.tables, f"{tenant}."
+    if state.level < ISOLATION or tables.idle_queues is None:
+        return
+    for name in [name for name in tables.idle_queues if name.startswith(prefix)]:
+        del tables.idle_queues[name], tables.queues[name]
+        yield
+    for key in [*tables.uniques]:
+        if key.startswith(prefix) and tables.uniques[key].expires_ms:
+            del tables.uniques[key]
+        yield
 
 
 NOUN = Noun(
@@ -128,7 +146,7 @@ NOUN = Noun(
         "jobs.submission",
     ),
     look=_look,
-    forget=forget_relays,
+    forget=_forget,
     refusals={
         Rejected.UNKNOWN_JOB: ("unknown_job", "no job has this id"),
         Rejected.STALE_ATTEMPT: ("stale_attempt", "another attempt runs now, or none"),
