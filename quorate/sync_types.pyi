@@ -24,7 +24,7 @@ from .wire.durable import SavedStep
 from .wire.event_rules import RuleView
 from .wire.events import SentEvent
 from .wire.forecast import ForecastAnswer
-from .wire.hooks import HookView, Secret, Sender
+from .wire.hooks import DeduplicateBy, HookView, Secret, Sender
 from .wire.jobs import JobView, LogEntry, TimelineEvent, Why
 from .wire.keys import AccessView, KeyView, NewKey, Role
 from .wire.limits import LimitView
@@ -340,7 +340,7 @@ class SyncHooks:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[HookView]:
         """All of them, by name."""
         ...
-    def set(self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=...) -> HookView:
+    def set(self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=..., deduplicate_by: DeduplicateBy=..., headers: bool=...) -> HookView:
         """Creates it, or sets all of it."""
         ...
 

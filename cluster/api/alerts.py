@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.actors.alerts.measures import RUN_FAILED
 from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, told_scope
 from cluster.actors.alerts.telling import ends
 from cluster.actors.services import Services
@@ -68,8 +69,10 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
 
 def _incident(row: Incident) -> IncidentView:
     job_ids = () if WHO.get().tenant else row.job_ids  # they are the cluster's
+    quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
+    text = RUN_FAILED if quotes_output and not WHO.get().sees_payloads else row.text
     return IncidentView(
-        str(row.id), shown(row.alert), shown(row.subject) or None, row.text,
+        str(row.id), shown(row.alert), shown(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.told_ms),
         time_field(row.over_ms), list(map(str, job_ids)),
     )  # fmt: skip

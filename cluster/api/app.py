@@ -99,10 +99,10 @@ class _Edge:
     @web.middleware
     async def problems(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            _require_plain(request)
             served = getattr(request.match_info.handler, "__self__", None)
             if isinstance(served, Served) and not served.is_loaded:
                 await served.load()
+            _require_plain(request)
             if self._overload.stage >= SLOW_FROM and _tells_past(request):
                 await asyncio.sleep(SLOW_S)
             return await handler(request)
@@ -117,6 +117,8 @@ class _Edge:
                 log.exception("%s %s failed", request.method, request.path)
                 problem = ProblemError("internal", "the node failed to answer; see its log")
             row = _row(request)
+            if row is not None and row.on_refusal is not None:
+                row.on_refusal(request, problem)
             if row is not None and row.method in ("PUT", "PATCH") and problem.pointer:
                 problem = sent_back(problem, await request.read(), row.body, row.answer)
             return problem.response(request)
@@ -141,7 +143,9 @@ class _Edge:
 
 def _require_plain(request: web.Request) -> None:
     encoding = request.headers.get("Content-Encoding")
-    if encoding is not None and encoding.strip().lower() not in ("", "identity"):
+    if encoding is None or encoding.strip().lower() in ("", "identity"):
+        return
+    if (row := _row(request)) is None or not row.compressed:
         raise ProblemError(
             "unsupported_encoding", f"send the body without Content-Encoding: {encoding:.40}"
         )

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from cluster.actors.alerts.duties import sender_of
 from cluster.actors.alerts.messages import UNREADABLE, Message, library_key
 from cluster.actors.alerts.notifier import delivery_note
-from cluster.actors.alerts.sender import NotSent
+from cluster.actors.alerts.sender import NotSent, decrypted_channel
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
@@ -22,7 +22,7 @@ from cluster.api.jobs.submission import propose
 from cluster.api.render import time_field, time_text
 from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.machine import views
-from cluster.machine.alerts.channels import Channel, SetChannel, channels
+from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Incident, alerts
 from cluster.machine.levels import HOLDS
 from cluster.machine.queues import MESSAGES, Kind
@@ -37,7 +37,8 @@ TEST_SECONDS = 30.0  # people wait for it
 routes = Routes("alerts")
 
 
-def _answer(row: Channel) -> ChannelView:
+def _answer(services: Services, row: Channel) -> ChannelView:
+    row = decrypted_channel(services.data_keys, row)
     state = "works" if row.tried_ms else "untried"
     return ChannelView(
         shown(row.name), row.kind, _server(row), row.kind == "webhook" and bool(row.secret),
@@ -101,7 +102,9 @@ def _find(call: Call[Any, Any]) -> Channel:
 @routes.add("GET", "/v1/channels", "List the channels by name", need=READ_TENANT)
 async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
     rows, prefix = channels(call.services.raft.state).rows(), WHO.get().prefix
-    return Items[ChannelView]([_answer(row) for row in rows if row.name.startswith(prefix)])
+    return Items[ChannelView](
+        [_answer(call.services, row) for row in rows if row.name.startswith(prefix)]
+    )
 
 
 @routes.add(
@@ -121,8 +124,11 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
         name, said.kind, _own_secrets(said.url), _own_secrets(said.secret), said.sender or "",
         tuple(said.receivers or ()),
     )  # fmt: skip
+    for pointer, text in (("/url", row.url), ("/secret", row.secret)):
+        if len(text) > TEXT_CHARACTERS_MAX:
+            raise refuse(pointer, "This has too many references. Use one secret://name.")
     await propose(call.services, SetChannel(name, row))
-    return _answer(channels(call.services.raft.state).by_name.get(name) or row)
+    return _answer(call.services, channels(call.services.raft.state).by_name.get(name) or row)
 
 
 def _own_secrets(text: str | None) -> str:
@@ -183,7 +189,9 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
     alert = Alert("test", "waiting", 1)
     where = services.settings.dashboard_url or services.raft.leader_http or ""
     told = Message(f"msg_{key}", "test", alert, incident, where)
-    sender = sender_of(services.settings, services.raft, services.clock, TEST_SECONDS)
+    sender = sender_of(
+        services.settings, services.raft, services.clock, services.data_keys, TEST_SECONDS
+    )
     try:
         answer = DeliveryView(True, await sender.test(row, told))
     except NotSent as error:

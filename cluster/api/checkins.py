@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from cluster.actors.payloads.envelopes import GONE
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
@@ -64,7 +65,8 @@ def _answer(call: Call[Any, Any], row: Checkin) -> CheckinView:
         time_field(row.heard_ms), _path(row) if WHO.get().may(OPERATE_TENANT) else None,
         trigger.cron or None, seconds_or_none(trigger.every_ms), row.plan.timezone,
         row.grace_ms / 1000, seconds_or_none(row.longest_ms), row.note, time_field(row.began_ms),
-        seconds_or_none(row.took_ms), row.message, row.version, time_field(row.changed_ms),
+        seconds_or_none(row.took_ms), row.message if WHO.get().sees_payloads else "", row.version,
+        time_field(row.changed_ms),
     )  # fmt: skip
 
 
@@ -162,7 +164,8 @@ async def _hear(call: Call[None, Any], signal: Signal) -> None:
     """Who knows the address has its name and its secret, whatever tenant it belongs to."""
     row = checkins(call.services.raft.state).find(call.path("name"))
     said = call.path("secret").encode(errors="replace")
-    if row is None or not hmac.compare_digest(row.secret.encode(), said):
+    secret = "" if row is None else call.services.data_keys.opened_text(row.secret)
+    if row is None or secret == GONE.decode() or not hmac.compare_digest(secret.encode(), said):
         raise ProblemError("unknown_checkin", "no check-in has this address")
     now_ms, text = call.services.planner.now_ms, call.raw.decode(errors="replace").strip()
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)

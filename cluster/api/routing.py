@@ -54,6 +54,8 @@ SERVICES = web.AppKey("services", Services)
 # Of a body beside its payload. The longest that any route but the `large` ones can use, which a
 # decoder reads in less time than others notice.
 BODY_BYTES_MAX = 2 << 20
+# A follower forwards an oversized request without its body, and names the body's size here.
+DROPPED_BYTES_HEADER = "X-Quorate-Dropped-Bytes"
 LARGE_UNKNOWN = 1 << 20  # what a large body is taken for that does not tell its length
 
 
@@ -182,6 +184,8 @@ class Endpoint:
     # that; or a function of the body that says so. Submissions handle their keys themselves.
     once: bool | Callable[[Any], bool] = False
     problems: tuple[str, ...] = ()  # codes worth documenting
+    compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
+    on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Told of each error.
 
     @property
     def by_leader(self) -> bool:
@@ -378,13 +382,18 @@ class Served:
     async def _read(self, request: web.Request) -> bytes:
         """The body. One that is too long is refused before it has come, if it tells its length."""
         self.require_fit(request.content_length or 0)
+        if self.endpoint.on_refusal is not None and DROPPED_BYTES_HEADER in request.headers:
+            self.require_fit(self._body_bytes_max + 1)
         raw = await request.read()
         self.require_fit(len(raw))
         return raw
 
+    def fits(self, size: int) -> bool:
+        return size <= self._body_bytes_max
+
     def require_fit(self, size: int) -> None:
         """Raises ProblemError for a body that is too long."""
-        if size > self._body_bytes_max:
+        if not self.fits(size):
             told = f"the body of this request may have {self._body_bytes_max} bytes"
             raise ProblemError("payload_too_large", told)
 

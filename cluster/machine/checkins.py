@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.named import Delete, Name, NamedRows, forget_named, named_refusals
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.registry import reduces
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms, Plan, key_bucket
@@ -30,6 +30,7 @@ TOLD_AGAIN_MS = 600_000  # for so long `quorate checkins command` has it tell ag
 PREFIX = "c:"  # among the keys that expire
 
 Text = Annotated[str, Meta(max_length=2_000)]
+Message = Annotated[str, Meta(max_length=MESSAGE_CHARACTERS_MAX * SEALED_GROWTH)]
 Signal = Literal["start", "success", "failure", "unheard"]
 Condition = Literal["new", "running", "ok", "failed", "late", "overrunning"]
 WRONG: tuple[Condition, ...] = ("failed", "late", "overrunning")
@@ -57,7 +58,7 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
     began_ms: Ms = 0
     took_ms: Ms = 0
     failed: bool = False
-    message: Text = ""
+    message: Message = ""
     unheard: bool = False
 
     def condition(self, now_ms: int) -> Condition:
@@ -93,7 +94,7 @@ class HearCheckin(Struct, array_like=True, frozen=True, gc=False, tag=132):
     name: Name
     signal: Signal
     due_ms: Ms
-    message: Text = ""
+    message: Message = ""
 
 
 class Checkins(NamedRows[Checkin]):
@@ -193,5 +194,7 @@ NOUN = Noun(
     shown=lambda row: {"plan": row.plan, "grace_ms": row.grace_ms, "longest_ms": row.longest_ms},
     of_tenants=("checkin",),
     forget=forget_named(Checkins),
+    sealed={PutCheckin: ("secret",), HearCheckin: ("message",)},
+    sealed_since=ISOLATION,
     refusals=named_refusals("check-in", "unknown_checkin", Checkins),
 )

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.noun import SEALED_GROWTH
+from cluster.machine.rules import audited_job
 from cluster.plan import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
+SECRET_CHARACTERS_MAX = 2_200
 Text = Annotated[str, Meta(max_length=2_200)]
+Secret = Annotated[str, Meta(max_length=SECRET_CHARACTERS_MAX * SEALED_GROWTH)]
 
 
 class Hook(Struct, array_like=True, frozen=True, gc=False):
@@ -23,7 +27,7 @@ class Hook(Struct, array_like=True, frozen=True, gc=False):
 
     name: Name
     sender: Name
-    secrets: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=2)]
+    secrets: Annotated[tuple[Secret, ...], Meta(min_length=1, max_length=2)]
     job: bytes
     events: tuple[Text, ...] = ()
     tenant: Annotated[str, Meta(max_length=250)] = ""
@@ -47,11 +51,23 @@ def hooks(state: State) -> Hooks:
     return state.tables[Hooks]
 
 
+def _look(state: State, command: Any) -> tuple[str, Any]:
+    row = hooks(state).find(command.name)
+    if row is None:
+        return f"hook {command.name}", None
+    shown = {"sender": row.sender, "job": row.job, "events": row.events}
+    if state.level >= ISOLATION:
+        shown |= {"job": audited_job(row.job), "version": row.version}
+    return f"hook {command.name}", shown
+
+
 NOUN = named_noun(
     "hook",
     RELAYS,
     Hooks,
     PutHook,
     DeleteHook,
-    shown=lambda row: {"sender": row.sender, "job": row.job, "events": row.events},
+    look=_look,
+    sealed={PutHook: ("secrets", "job")},
+    sealed_since=ISOLATION,
 )

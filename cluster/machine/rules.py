@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
-from msgspec import Meta, Struct
+import msgspec
+from msgspec import Meta, Raw, Struct
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.noun import all_but_name
 from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Count, Ms
+from quorate.wire.parsing.nesting import is_too_deep
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -53,4 +56,41 @@ def rules(state: State) -> Rules:
     return state.tables[Rules]
 
 
-NOUN = named_noun("rule", RELAYS, Rules, PutRule, DeleteRule)
+def audited_job(job: bytes) -> str:
+    """What the audit trail shows of the job of a rule or hook: its options, and of its follow-up
+    jobs only that they exist, because they have payloads.
+
+    The result is JSON text and not an object, because a field `queue` in an entry decides which
+    tenant sees the entry, and the queue here lacks the tenant's prefix."""
+    if job.startswith(b'"'):
+        return "(encrypted)"
+    try:
+        fields = {} if is_too_deep(job) else msgspec.json.decode(job, type=dict[str, Raw])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        fields = {}
+    for name in fields.keys() & {"on_success", "on_failure"}:
+        fields[name] = Raw(b"true")
+    return msgspec.json.encode(fields).decode(errors="replace")
+
+
+def _look(state: State, command: Any) -> tuple[str, Any]:
+    row = rules(state).find(command.name)
+    if row is None:
+        return f"rule {command.name}", None
+    shown = all_but_name(row)
+    if state.level >= ISOLATION:
+        when = [(each.pointer, each.comparison) for each in row.when]
+        shown |= {"job": audited_job(row.job), "when": when}
+    return f"rule {command.name}", shown
+
+
+NOUN = named_noun(
+    "rule",
+    RELAYS,
+    Rules,
+    PutRule,
+    DeleteRule,
+    look=_look,
+    sealed={PutRule: ("job", "when")},
+    sealed_since=ISOLATION,
+)

@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 DELIVERIES = 20
 DELIVERY_COLUMNS = ("id", "status", "created_at", "payload")
-COLUMNS = ("name", "sender", "path", "events", "refused", "refusal")
+COLUMNS = ("name", "sender", "path", "events", "refused", "refusal", "ignored", "ignored_reason")
 
 
 def add(verbs: Commands) -> None:
     """Declares the verbs."""
-    add_list(verbs, "hooks", COLUMNS, "list the hooks, and what they refuse")
+    add_list(verbs, "hooks", COLUMNS, "list the hooks, and what they refused or ignored")
     add_show(verbs, "hooks", "everything about one hook")
     store = ask(verbs, "set", run_set, "create a hook, or set all of it")
     store.add_argument("name")
@@ -32,6 +32,14 @@ def add(verbs: Commands) -> None:
     option(store, "--secret", scope="hook", required=True, help=told)
     option(store, "--old-secret", scope="hook", help="taken as well, while the sender changes over")
     option(store, "--event", scope="hook", action="append", help="only this, as push or invoice.*")
+    option(
+        store, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
+        help="recognise a repeated delivery by its delivery id (default), or by its body alone",
+    )  # fmt: skip
+    option(
+        store, "--headers", scope="hook", action="store_true",
+        help="pass the sender's documented headers to the task, as the argument `headers`",
+    )  # fmt: skip
     add_started(store, "hook")
     shown = ask(verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started")
     shown.add_argument("name")
@@ -44,8 +52,9 @@ async def run_set(client: Client, args: Namespace) -> Shown:
     """quorate hooks set"""
     secret = sys.stdin.readline().strip() if args.secret == "-" else args.secret
     view = await client.hooks.set(
-        args.name, args.sender, secret, started(args), args.old_secret, args.event or []
-    )
+        args.name, args.sender, secret, started(args), args.old_secret, args.event or [],
+        args.deduplicate_by, args.headers,
+    )  # fmt: skip
     address = f"{client.transport.nodes[0]}{view.path}"
     return done(f"deliveries to {address} start task {args.task}", view)
 

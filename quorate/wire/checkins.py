@@ -35,7 +35,8 @@ class CheckinRequest(Request):
 
 class CheckinView(Answer):
     """`path` is where it tells, at any node: null for who may not change it. `took_seconds` is of
-    the last run that told its start, and `message` what the last one has sent."""
+    the last run that told its start, and `message` what the last one has sent. It is empty for a
+    key that may not see payloads."""
 
     name: str
     state: State = ""

@@ -9,11 +9,15 @@ import msgspec
 
 from cluster.actors.payloads.envelopes import Envelopes, opened
 from cluster.actors.payloads.sealing import _SEALS
+from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import MoveIncident
+from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.records import AdvanceFunctions
+from cluster.machine.hooks import PutHook
 from cluster.machine.jobs.notes import NoteJobs
+from cluster.machine.rules import PutRule
 from cluster.machine.templates import StoreTemplate
 
 SAYING = {
@@ -24,6 +28,8 @@ OF_THE_CLUSTER = {MoveIncident, TellQuestion}  # messages to people
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # Their results are called values, and what templates say content.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
+# These carry definitions of jobs, secrets and messages.
+OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel}
 
 
 def fields(kind: Any, seen: set[type]) -> Iterator[str]:

@@ -54,10 +54,10 @@ class AskedMessage(NamedTuple):
 
 def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) -> AskedMessage:
     """Raises KeyMissing where the texts are encrypted with a key that this node lacks."""
-    text, note = row.text, row.note
+    text, note, secret = row.text, row.note, row.secret
     if data_keys.is_on:
-        text, note = data_keys.opened_text(text), data_keys.opened_text(note)
+        text, note, secret = map(data_keys.opened_text, (text, note, secret))
     return AskedMessage(
-        f"msg_{row.asked_ms}_{job_id}", text, note, f"{cluster}/answer/{row.id}-{row.secret}",
+        f"msg_{row.asked_ms}_{job_id}", text, note, f"{cluster}/answer/{row.id}-{secret}",
         row.id, row.due_ms, row.told > 1,
     )  # fmt: skip

@@ -8,6 +8,7 @@ from cluster.actors.alerts.notifier import Notifier
 from cluster.actors.alerts.sender import MAIL_SECONDS, Sender
 from cluster.actors.alerts.watch import AlertWatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.payloads.data_keys import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
@@ -20,10 +21,14 @@ from quorate.wire.outgoing import AddressRules
 
 
 def sender_of(
-    settings: Settings, raft: RaftState, clock: Clock, mail_seconds: float = MAIL_SECONDS
+    settings: Settings,
+    raft: RaftState,
+    clock: Clock,
+    data_keys: DataKeys,
+    mail_seconds: float = MAIL_SECONDS,
 ) -> Sender:
     rules = AddressRules.parse(settings.alerts_to)
-    return Sender(raft, clock, Encryption.of(settings), rules, mail_seconds)
+    return Sender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
 
 
 def alert_duties(
@@ -38,7 +43,7 @@ def alert_duties(
     """Of the leader."""
     ended = Outcomes(lambda: raft.state)
     raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
-    sender = sender_of(settings, raft, clock)
+    sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
     return [
         AlertWatch(raft, proposer, clock, ready, ended),
         QuestionTeller(raft, proposer, clock),

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from cluster.actors.alerts.rules import Reading
 from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.payloads.envelopes import MARK
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert
 from cluster.machine.checkins import WRONG, Checkin, checkins
@@ -19,6 +20,7 @@ from cluster.projections.outcomes import Outcomes
 QUEUE, NOTIFY = MESSAGES  # whose jobs tell people; see `notifier`
 RATED_MIN = 10  # jobs, below which a part of them says nothing
 NOTE_PART, NOTE_MIN_MS = 0.02, 10_000
+RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
 WHY_CHARACTERS_MAX = 300
 TELL_MS = 30_000  # in which all that tell try again
@@ -215,7 +217,9 @@ def told_of(row: Checkin, now_ms: int) -> str:
         expected = span((now_ms - row.due_ms) / 1000)
         return f"it was expected {expected} ago, and {last if row.heard_ms else 'never heard of'}"
     if condition == "failed":
-        return f"its last run failed{row.message and f': {row.message}'}"
+        if MARK.decode() in row.message:  # An incident is stored unencrypted.
+            return f"{RUN_FAILED}; `quorate checkins show` has its message"
+        return f"{RUN_FAILED}: {row.message}" if row.message else RUN_FAILED
     return "it is heard of in time"
 
 

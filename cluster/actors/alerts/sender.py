@@ -10,6 +10,8 @@ from urllib.parse import unquote, urlsplit
 
 from cluster.actors.alerts.messages import UNREADABLE, Message, Told, library_key, request_of
 from cluster.actors.daemon_threads import apart
+from cluster.actors.payloads.data_keys import DataKeys, KeyMissing
+from cluster.actors.payloads.sealing import opened_row
 from cluster.clock import Clock
 from cluster.encryption import CannotEncrypt, Encryption
 from cluster.machine.access.secrets import Secrets
@@ -53,12 +55,14 @@ class Sender:
         raft: RaftState,
         clock: Clock,
         encryption: Encryption,
+        data_keys: DataKeys,
         rules: AddressRules,
         mail_seconds: float = MAIL_SECONDS,
     ) -> None:
         self._raft = raft
         self._clock = clock
         self._encryption = encryption
+        self._data_keys = data_keys
         self._rules = rules
         self._mail_seconds = mail_seconds
         self._outgoing = Outgoing(rules)
@@ -74,13 +78,14 @@ class Sender:
                 await self.send(channel, told._replace(event="over"))
             except NotSent as error:
                 return f"{said}; resolve the test there, as its end was not taken: {error}"
-        secret = filled(channel.secret, self._secret)
+        secret = filled(self._decrypted(channel).secret, self._secret)
         is_read = channel.kind != "webhook" or not secret or library_key(secret)
         return said if is_read else f"{said}; but {UNREADABLE}"
 
     async def send(self, channel: Channel, told: Told, taken: Sequence[str] = ()) -> str:
         """What was answered, in a few words. `taken`: receivers that have it already. Raises
         NotSent, which repeats no secret."""
+        channel = self._decrypted(channel)
         if channel.kind == "email":
             return await self._mail(channel, told, taken)
         url, secret = filled_url(channel.url, self._secret), filled(channel.secret, self._secret)
@@ -125,6 +130,12 @@ class Sender:
             delivery.give_up()
         return "the mail server has taken it"
 
+    def _decrypted(self, channel: Channel) -> Channel:
+        try:
+            return decrypted_channel(self._data_keys, channel)
+        except KeyMissing as error:
+            raise NotSent(str(error)) from None
+
     def _secret(self, name: str) -> str:
         row = self._raft.state.tables[Secrets].find(name)
         if row is None:
@@ -133,6 +144,11 @@ class Sender:
             return self._encryption.open(row.box, f"secret {name}").decode()
         except CannotEncrypt as error:
             raise NotSent(str(error)) from None
+
+
+def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:
+    """Raises KeyMissing."""
+    return opened_row(data_keys, channel, data_keys.owner_of(channel.name))
 
 
 def _without_secrets(channel: Channel, said: str) -> str:

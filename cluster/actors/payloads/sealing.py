@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import DataKeys, TenantsMixed, tenant_of
 from cluster.actors.payloads.envelopes import MARK, Envelopes, NoEnvelopes, literal
 from cluster.encryption import TenantKeys
 from cluster.machine import commands as c
-from cluster.machine.base.named import Put
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.records import (
     AdvanceFunctions,
@@ -27,13 +29,16 @@ from cluster.machine.durable.records import (
     Renew,
     Says,
 )
+from cluster.machine.hooks import Hook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.job_changes import ChangeJob, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
+from cluster.machine.rules import Rule
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_gone_through
 from quorate.wire.parsing.searching import any_has
 
@@ -47,8 +52,19 @@ AWAITS_KEY = "the leader lacks the key of its tenant: see its log"
 
 Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
+Row = TypeVar("Row", bound=Struct)
 NOBODYS = NoEnvelopes()
 DECLARED = {command: fields for noun in NOUNS for command, fields in noun.sealed.items()}
+DECLARED_SINCE = {command: noun.sealed_since for noun in NOUNS for command in noun.sealed}
+ROW_FIELDS = ("row", "channel")  # The field in which a command carries a row.
+# The sealed fields of each kind of row, whichever of its noun's commands sets them.
+ROWS_SEALED = {
+    getattr(noun.tables[0], "row", None): {name for each in noun.sealed.values() for name in each}
+    for noun in NOUNS
+    if noun.sealed
+}
+
+_encode, _decode = msgspec.json.encode, msgspec.json.decode
 
 
 class Sealer:
@@ -142,7 +158,7 @@ class Sealer:
         if isinstance(move, Await | Call):
             wait = replace(move.wait, name=_value(envelopes, move.wait.name))
             if isinstance(move, Await):
-                return replace(move, wait=wait, question=_asked(envelopes, move.question))
+                return replace(move, wait=wait, question=self._asked(envelopes, move.question))
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
             end = move.end and replace(move.end, value=_value(envelopes, move.end.value))
             return replace(move, wait=wait, groups=groups, undo=undo, end=end)
@@ -187,11 +203,21 @@ class Sealer:
 
     def _declared(self, command: Any) -> Any:
         """Things that are known by name, which says whose they are."""
+        if self._raft.feature_level < DECLARED_SINCE[type(command)]:
+            return command
+        carrier = next((name for name in ROW_FIELDS if getattr(command, name, None)), "")
+        thing = getattr(command, carrier) if carrier else command
+        said = {name: getattr(thing, name, None) for name in DECLARED[type(command)]}
+        said = {name: value for name, value in said.items() if value}
+        if not said:  # Nothing is to be encrypted, so a node that lacks the key may go on.
+            return command
         envelopes = self.data_keys.sealing(f"{self.data_keys.owner_of(command.name)}.")
-        thing = command.row if isinstance(command, Put) else command
-        said = {field: getattr(thing, field) for field in DECLARED[type(command)]}
-        thing = replace(thing, **{field: _sealed(envelopes, each) for field, each in said.items()})
-        return replace(command, row=thing) if isinstance(command, Put) else thing
+        if envelopes is None and isinstance(thing, Hook | Rule) and not thing.tenant:
+            # A key without a tenant can define jobs for the queues of an encrypted tenant.
+            found = map(self.data_keys.sealing, queues_in(thing.job))
+            envelopes = next(filter(None, found), None)
+        thing = replace(thing, **{name: _sealed(envelopes, each) for name, each in said.items()})
+        return replace(command, **{carrier: thing}) if carrier else thing
 
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
         return replace(command, steps=tuple(map(self._step, command.steps)))
@@ -220,6 +246,15 @@ class Sealer:
         opening = literal(opening) if envelopes is None else envelopes.opening(opening)
         on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
         return replace(callback, opening=opening, on_success=on_success, on_failure=on_failure)
+
+    def _asked(self, envelopes: Envelopes | None, asked: Question | None) -> Question | None:
+        if asked is None:
+            return None
+        asked = replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
+        if self._raft.feature_level < ISOLATION:
+            return asked
+        schema, secret = _value(envelopes, asked.schema), _text(envelopes, asked.secret)
+        return replace(asked, schema=schema, secret=secret)
 
     def _changes(self, changes: JobChanges, queues: list[str]) -> JobChanges:
         """A payload goes to all of these jobs, and each is read with the key of its own tenant.
@@ -275,17 +310,48 @@ def _text(envelopes: Envelopes | None, text: str) -> str:
     return text if envelopes is None else envelopes.text(text)
 
 
-def _asked(envelopes: Envelopes | None, asked: Question | None) -> Question | None:
-    """The type of the answer stays plain: it is code, and answers are held to it."""
-    if asked is None:
-        return None
-    return replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
-
-
-def _sealed(envelopes: Envelopes | None, said: bytes | str) -> bytes | str:
+def _sealed(envelopes: Envelopes | None, said: Any) -> Any:
+    if isinstance(said, tuple):
+        return tuple(_sealed(envelopes, each) for each in said)
     if isinstance(said, str):
         return _text(envelopes, said)
+    if isinstance(said, Condition):
+        if envelopes is None:
+            return said
+        return replace(said, value=_decode(envelopes.value(_encode(said.value))))
     return literal(said) if envelopes is None else envelopes.items(said)
+
+
+def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
+    """The row with its sealed fields decrypted, for the node's own use. Only the envelopes of this
+    tenant are opened, or those of all tenants if it is "". Raises KeyMissing."""
+    if not data_keys.is_on:
+        return row
+
+    def opened(value: Any) -> Any:
+        if isinstance(value, tuple):
+            return tuple(map(opened, value))
+        if isinstance(value, str):
+            return data_keys.opened_text(value, tenant)
+        if isinstance(value, Condition):
+            return replace(value, value=_decode(opened(_encode(value.value))))
+        return data_keys.opened(value, tenant)
+
+    return replace(row, **{name: opened(getattr(row, name)) for name in ROWS_SEALED[type(row)]})
+
+
+class _Placed(Struct):
+    queue: str = "default"
+    on_success: _Placed | None = None
+    on_failure: _Placed | None = None
+
+
+def queues_in(definition: bytes) -> list[str]:
+    """The queues that the job of a rule or hook names, including those of its follow-up jobs."""
+    jobs = [msgspec.json.decode(definition, type=_Placed)]
+    for job in jobs:
+        jobs += filter(None, (job.on_success, job.on_failure))
+    return [job.queue for job in jobs]
 
 
 _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {

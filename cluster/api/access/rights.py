@@ -66,6 +66,7 @@ OPERATE = Need(("operate",))
 READ_TENANT = Need(("read",), by_tenant=True)
 OPERATE_TENANT = Need(("operate",), by_tenant=True)
 DEFINE_TENANT = Need(("operate", "work"), by_tenant=True)  # workers bring what is in their code
+DEFINE_QUEUE = Need(("operate", "work"), by_queue=True)  # The same, for work in the key's queues.
 OPERATE_QUEUE = Need(("operate",), by_queue=True)
 ADMIN = Need(("admin",))
 ADMIN_TENANT = Need(("admin",), by_queue=True)

@@ -2,15 +2,19 @@
 starts, once.
 
 The sender hears 200 when a majority of disks has the job. Whoever delivers again is told the same.
+A delivery that starts no job is counted with its reason, whether it is refused or gets 200.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+from dataclasses import dataclass
 from typing import Any
 
-import msgspec
+from aiohttp import web
 
+from cluster.actors.payloads.envelopes import MARK, literal
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
@@ -18,17 +22,30 @@ from cluster.api.access.secrets import secret_value
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import ADDRESSES_MAX, require_few
 from cluster.api.errors import ProblemError
-from cluster.api.hooks.senders import Delivery, Received, Refused, data_of, read
+from cluster.api.hooks.bodies import decompressed, repaired_text
+from cluster.api.hooks.senders import Delivery, Received, Refused, body_id, documented_headers, read
 from cluster.api.hooks.started import definition_of, request_of, start, starter
+from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.http.codec import encode_json
 from cluster.api.jobs.intake import group_alone
+from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.notes import said_of
 from cluster.api.jobs.submission import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, ReadQuery, Routes
+from cluster.api.routing import (
+    BODY_BYTES_MAX,
+    KEPT,
+    SERVICES,
+    Call,
+    Query,
+    ReadQuery,
+    Routes,
+    respond,
+)
 from cluster.machine import views
 from cluster.machine.commands import RetryJobs
-from cluster.machine.hooks import DeleteHook, Hook, PutHook, hooks
+from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
 from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
@@ -37,22 +54,39 @@ from quorate.wire.parsing.secret_addresses import OWN_REFERENCE, filled
 
 KNOWN_MS = 7 * 86_400_000  # senders try again for three days at most
 KEY = "\x1dhook"  # begins the keys of deliveries; those that users give are printable
-
+REFUSED = "this delivery is refused: "
+AT_ONCE_BYTES = 64 << 10  # Larger bodies are checked and parsed in a thread.
 
 routes = Routes("hooks")
 ONE: dict[str, Any] = {"path": "/v1/hooks/{name}", "places": {"name": AddressName}}
 
 
-class Refusals(dict[str, tuple[int, str]]):
-    """By hook: how many, and why the last one."""
+@dataclass
+class Counts:
+    """The deliveries to one hook that started no job. See `HookView`."""
+
+    refused: int = 0
+    refusal: str | None = None
+    ignored: int = 0
+    ignored_reason: str | None = None
+    repeated: int = 0
+
+
+class Counters(dict[str, Counts]):
+    """By the name of the hook. They are not replicated, or a stranger could fill the log."""
+
+    def of(self, name: str) -> Counts:
+        return self.setdefault(name, Counts())
 
 
 def _answer(call: Call[Any, Any], row: Hook) -> HookView:
-    refused, refusal = call.kept(Refusals).get(row.name, (0, None))
+    counts = call.kept(Counters).get(row.name) or Counts()
+    job, options = shown_job(decrypted(call.services, row))
     return HookView(
-        shown(row.name), row.sender, f"/v1/hooks/{row.name}", msgspec.json.decode(row.job),
-        list(row.events), len(row.secrets) > 1, refused, refusal, row.version,
-        time_field(row.changed_ms),
+        shown(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
+        len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
+        time_field(row.changed_ms), options.deduplicate_by, options.headers, counts.ignored,
+        counts.ignored_reason, counts.repeated,
     )  # fmt: skip
 
 
@@ -73,67 +107,138 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     table = hooks(services.raft.state)
     require_few("hooks", name, table.by_name, ADDRESSES_MAX)
     given = [each for each in (said.secret, said.old_secret) if each is not None]
-    row = Hook(
-        name, said.sender, tuple(OWN_REFERENCE.sub(_owned, each) for each in given),
-        definition_of(services, said.job), tuple(said.events), WHO.get().tenant,
-    )  # fmt: skip
+    definition = definition_of(services, said.job, f"hook:{shown(name)}")
+    options = Options(said.deduplicate_by, said.headers)
+    job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
+    secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
+    row = Hook(name, said.sender, secrets, job, tuple(said.events), WHO.get().tenant)
     for secret in row.secrets:
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise refuse("/secret", "The secret has too many references. Use one secret://name.")
         _known(call, secret)
     await propose(services, PutHook(row))
-    call.kept(Refusals).pop(name, None)
+    call.kept(Counters).pop(name, None)
     return _answer(call, named_row(call, table))
 
 
 @routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ONE)
 async def delete_hook(call: Call[None, Query]) -> None:
-    await propose(call.services, DeleteHook(own(call.path("name"))))
+    name = own(call.path("name"))
+    await propose(call.services, DeleteHook(name))
+    call.kept(Counters).pop(name, None)
+
+
+def _count_refusal(request: web.Request, problem: ProblemError) -> None:
+    """Counts every error response, including those that are raised before the handler runs."""
+    name = request.match_info["name"]
+    if hooks(request.app[SERVICES].raft.state).find(name) is not None:
+        counts = request.app[KEPT].of(Counters).of(name)
+        counts.refused += 1
+        counts.refusal = _inert(problem.detail.removeprefix(REFUSED))
 
 
 @routes.add(
     "POST", summary="Deliver something, as the sender signs it", need=OPEN, decodes=False,
-    problems=("unknown_hook", "unauthorized", "payload_too_large"), **ONE,
+    answer=HookDelivery, compressed=True, on_refusal=_count_refusal,
+    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ONE,
 )  # fmt: skip
-async def deliver(call: Call[None, Query]) -> HookDelivery:
-    """It starts a job, unless it did so before. One whose job has failed for good runs it again."""
-    name, services, headers = call.path("name"), call.services, call.request.headers
+async def deliver(call: Call[None, Query]) -> web.Response:
+    """Starts a job, unless this delivery did so before. If that job has failed for good, it runs
+    again. The body may be compressed with gzip or deflate. Slack's commands and interactions get an
+    empty response body."""
+    name, services = call.path("name"), call.services
     row = hooks(services.raft.state).find(name)
     if row is None:
         raise ProblemError("unknown_hook", f"no hook is called {name:.200}")
-    data = data_of(call.raw, headers.get("Content-Type", ""))
-    received = Received(headers, call.raw, data, services.clock.now_ms() / 1000)
-    try:
-        said = read(row.sender, [_known(call, each) for each in row.secrets], received)
-        if said.answers_only or not _is_wanted(row, said.event):
-            return HookDelivery(challenge=said.challenge)
+    row = decrypted(services, row)
+    secrets = [_known(call, each) for each in row.secrets]
+    if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
+        received, said, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
+    else:
+        received, said, data = _verified(call, row.sender, secrets)
+    counts = call.kept(Counters).of(name)
+    if reason := _reason_to_ignore(row, said, data):
+        answer = _ignored(counts, reason, challenge=said.challenge)
+    else:
         WHO.set(starter("hook", row.name, row.tenant))
-        return await _start(services, row, said, data)
+        answer = await _start(services, row, received, said, counts)
+    return web.Response() if said.empty_reply else respond(literal(encode_json(answer)))
+
+
+def _verified(
+    call: Call[None, Query], sender: str, secrets: list[str]
+) -> tuple[Received, Delivery, Any]:
+    """Decompresses the body, checks its signature and parses it. Raises ProblemError."""
+    headers, services = call.request.headers, call.services
+    bytes_max = BODY_BYTES_MAX + services.settings.payload_max_bytes
+    body = decompressed(call.raw, headers.get("Content-Encoding", ""), bytes_max)
+    compressed = None if body is call.raw else call.raw
+    received = Received(headers, body, services.clock.now_ms() / 1000, compressed)
+    try:
+        return received, read(sender, secrets, received), received.data
     except Refused as error:
-        _count(call, name, str(error))
-        raise ProblemError("unauthorized", f"this delivery is refused: {error}") from None
-    except ProblemError as error:  # as of a full queue, and not every sender comes again
-        _count(call, name, error.detail)
-        raise
+        raise ProblemError("unauthorized", f"{REFUSED}{error}") from None
 
 
-def _count(call: Call[Any, Any], name: str, refusal: str) -> None:
-    count, _ = call.kept(Refusals).get(name, (0, ""))
-    call.kept(Refusals)[name] = count + 1, refusal
+def _reason_to_ignore(row: Hook, said: Delivery, data: Any) -> str:
+    """Why the hook does not want this delivery, or "" if it does. Raises ProblemError if the event
+    name cannot be read, because the hook may want the delivery."""
+    if said.answers_only:
+        return f"The event {said.event!r} only tests the address."
+    if _is_wanted(row, said.event):
+        return ""
+    if not said.event and not isinstance(data, dict):
+        raise ProblemError(
+            "validation",
+            "The hook only accepts some events, but the body is not a readable JSON object, so the "
+            "event name is unknown. Fix the body, or set the hook without `events`.",
+        )
+    if not said.event:
+        return "The delivery names no event, and the hook only accepts some events."
+    return f"The event {said.event!r:.200} is not among the hook's events."
 
 
-async def _start(services: Services, row: Hook, said: Delivery, data: Any) -> HookDelivery:
-    request = request_of(row.job, said.event, data, f"hook:{shown(row.name)}")
+def _ignored(
+    counts: Counts, reason: str, job_id: str | None = None, challenge: str | None = None
+) -> HookDelivery:
+    counts.ignored += 1
+    counts.ignored_reason = _inert(reason)
+    return HookDelivery(job_id, False, challenge, reason)
+
+
+def _inert(reason: str) -> str:
+    """A reason may quote the sender, whose text must never be decrypted as if it were stored."""
+    return repaired_text(reason).replace(MARK.decode(), "qbox_")
+
+
+async def _start(
+    services: Services, row: Hook, received: Received, said: Delivery, counts: Counts
+) -> HookDelivery:
+    definition, options = read_stored(row)
+    headers = documented_headers(row.sender, received) if options.headers else None
+    request = request_of(definition, said.event, received.data, f"hook:{shown(row.name)}", headers)
+    delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else said.id
     key = RequestKey()
-    if said.id:
-        digest = hashlib.sha256(said.id.encode(errors="replace")).hexdigest()
+    if delivery_id:
+        digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
         key = RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
     group = group_alone(request, services.clock.now_ms(), services.settings)
     result = await start(services, [group], key, [said_of(request)])
     job_id = ids_of(result)[0]
+    if not job_id:
+        return _ignored(counts, "Another job has the same key, and on_conflict is 'reject'.")
     if result.replayed:
+        counts.repeated += 1
+        reason = f"This repeats the delivery that started job {job_id}."
         view = views.job(services.raft.state, job_id)
         if view is not None and view.state == lifecycle.FAILED:
             await propose(services, RetryJobs([job_id]))
-    return HookDelivery(str(job_id), not result.replayed)
+            reason += " That job had failed, and runs again."
+        return HookDelivery(str(job_id), False, reason=reason)
+    if not result.count:
+        reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
+        return _ignored(counts, reason, str(job_id))
+    return HookDelivery(str(job_id), True)
 
 
 def _is_wanted(row: Hook, event: str) -> bool:

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import tenant_of
+from cluster.actors.payloads.sealing import queues_in
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
+from cluster.api.access.queues import keys_apart, require_queue
+from cluster.api.access.rights import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import ADDRESSES_MAX, require_few
+from cluster.api.errors import ProblemError
+from cluster.api.hooks.bodies import lenient_json
 from cluster.api.hooks.started import definition_of, request_of, start, starter
+from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.http.codec import encode_json
 from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.labels import check_label
 from cluster.api.jobs.notes import said_of
@@ -24,6 +31,7 @@ from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.access import views as access_views
+from cluster.machine.base.shares import prefix_owner
 from cluster.machine.events import Event
 from cluster.machine.rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.workflows.conditions import Condition, unmet
@@ -36,46 +44,93 @@ KEY = "\x1drule"  # begins the keys of past events; those that users give are pr
 KNOWN_LONGER_MS = 60_000  # than the event is kept
 PAST_MAX = 1_000  # events that a new rule starts jobs for
 
+_packed = msgspec.msgpack.encode
+
 routes = Routes("events")
 ONE: dict[str, Any] = {"path": "/v1/rules/{name}", "places": {"name": Label}}
 
 
-def _answer(row: Rule) -> RuleView:
-    when = [ConditionView(each.comparison, each.value, each.pointer) for each in row.when]
+def _answer(services: Services, row: Rule) -> RuleView:
+    """The values of conditions are parts of payloads, so not every key sees them."""
+    row, sees_values = decrypted(services, row), WHO.get().sees_payloads
+    when = [
+        ConditionView(each.comparison, each.value if sees_values else None, each.pointer)
+        for each in row.when
+    ]
+    job, _ = shown_job(row)
     return RuleView(
-        shown(row.name), shown(row.event), msgspec.json.decode(row.job), when, row.version,
-        time_field(row.changed_ms),
-    )  # fmt: skip
+        shown(row.name), shown(row.event), job, when, row.version, time_field(row.changed_ms)
+    )
 
 
 @routes.add("GET", "/v1/rules", "List the rules by name", need=READ_TENANT)
 async def list_rules(call: Call[None, NamesQuery]) -> Page[RuleView]:
-    return await page_of_rows(call, rules(call.services.raft.state), _answer)
+    services = call.services
+    return await page_of_rows(call, rules(services.raft.state), partial(_answer, services))
 
 
 @routes.add("GET", summary="Show a rule", need=READ_TENANT, **ONE)
 async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
-    return _answer(named_row(call, rules(call.services.raft.state)))
+    return _answer(call.services, named_row(call, rules(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create a rule, or set all of it", need=OPERATE_TENANT, **ONE)
+@routes.add("PUT", summary="Create a rule, or set all of it", need=DEFINE_QUEUE, **ONE)
 async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
-    """Events that come from then on start its job."""
+    """Events that come from then on start its job. A key for some queues can only store and replace
+    rules whose jobs, including follow-up jobs, are all in those queues."""
     said, name, services = call.body, own(call.path("name")), call.services
-    table = rules(services.raft.state)
-    require_few("rules", name, table.by_name, ADDRESSES_MAX)
-    row = Rule(
-        name, own(check_label(said.event, "/event")), definition_of(services, said.job),
-        tuple(Condition(each.pointer, each.op, each.value) for each in said.when), WHO.get().tenant,
-    )  # fmt: skip
+    table, who = rules(services.raft.state), WHO.get()
     old = table.find(name)
-    if old is None or replace(old, version=0, changed_ms=0, since_ms=0) != row:
-        if old is not None and (old.event, old.when) == (row.event, row.when):
+    require_queue(own(said.job.queue))  # `definition_of` checks the queues of follow-up jobs.
+    if not who.may(OPERATE_TENANT):
+        _require_own_rule(services, name, old)
+    require_few("rules", name, table.by_name, ADDRESSES_MAX)
+    definition = definition_of(services, said.job, f"rule:{shown(name)}")
+    # The jobs of a tenant's rule always have their unique keys per queue.
+    is_confined = bool(who.queues) and not who.tenant
+    options = Options(keys_per_queue=is_confined and said.job.key is not None)
+    job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
+    when = tuple(Condition(each.pointer, each.op, each.value) for each in said.when)
+    row = Rule(name, own(check_label(said.event, "/event")), job, when, who.tenant)
+    if old is None or not _is_stored(services, old, row):
+        if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
-        await propose(services, PutRule(row))  # workers bring their rules at every start
+        await propose(services, PutRule(row))
     if said.past:
         await _start_past(services, name)
-    return _answer(named_row(call, table))
+    return _answer(services, named_row(call, table))
+
+
+def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
+    """Whether storing would change nothing. Workers send their rules at every start. A rule from
+    before its tenant was encrypted is stored again, which encrypts it."""
+    readable = decrypted(services, old)
+    # The encodings are compared because 1 equals True in Python, but not in a condition.
+    if _packed(replace(readable, version=0, changed_ms=0, since_ms=0)) != _packed(new):
+        return False
+    return readable != old or services.proposer.sealer.command(PutRule(new)) == PutRule(new)
+
+
+def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
+    """For a worker, or a key for some queues. Raises ProblemError if the rule belongs to a tenant
+    other than the key's, or starts jobs in queues that the key is not for."""
+    who = WHO.get()
+    is_tenants_name = prefix_owner(name) in access_views.tenants(services.raft.state)
+    if is_tenants_name and not who.tenant:
+        raise ProblemError(
+            "forbidden",
+            f"The rule name {name!r} belongs to the tenant {prefix_owner(name)}. Use a key of that "
+            "tenant, or give the rule another id.",
+        )
+    if old is None:
+        return
+    queues = queues_in(read_stored(decrypted(services, old)).definition)
+    if old.tenant != who.tenant or not all(who.sees(own(queue)) for queue in queues):
+        raise ProblemError(
+            "forbidden",
+            f"The rule {shown(name)!r} exists, and starts jobs in queues that this key is not for. "
+            "Give your rule another id, or ask an operator to delete the existing rule.",
+        )
 
 
 @routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ONE)
@@ -98,14 +153,21 @@ async def start_jobs(
 ) -> list[str]:
     """The jobs of these rules, in one submission. `key` is that of the event's own request:
     repeated, it starts nothing more. Raises ProblemError, and then nothing has begun."""
-    fitting = [row for row in fitting if not unmet([*row.when], payload)]
+    fitting = [decrypted(services, row) for row in fitting]
+    if any(row.when for row in fitting):
+        # One unreadable number, such as 1e999, must not make all conditions fail.
+        readable = encode_json(lenient_json(payload))
+        fitting = [row for row in fitting if not unmet([*row.when], readable)]
     if not fitting:
         return []
     who, body, groups, keys = WHO.get(), msgspec.Raw(payload), [], []
     try:
         for row in fitting:
             WHO.set(starter("rule", row.name, row.tenant))
-            request = request_of(row.job, shown(event), body, f"rule:{shown(row.name)}")
+            definition, options = read_stored(row)
+            request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
+            if options.keys_per_queue and request.unique_key is not None:
+                request.unique_key = keys_apart(request.queue, request.unique_key)
             groups.append(group_alone(request, services.clock.now_ms(), services.settings))
             keys.append(said_of(request))
         return [*map(str, ids_of(await start(services, groups, key, keys)))]

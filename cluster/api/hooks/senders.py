@@ -6,16 +6,37 @@ import base64
 import hashlib
 import hmac
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl
-
-import msgspec
 
 from cluster.actors.alerts.messages import library_key
-from quorate.wire.parsing.nesting import is_too_deep
+from cluster.api.hooks.bodies import data_of, repaired_text
 
 OLD_SECONDS = 300  # by which clocks may differ; a repetition is signed anew
 Headers = Mapping[str, str]  # whatever the case of their names
+SSL_CHECK_BYTES_MAX = 1_000
+
+# The headers that each sender documents. Signatures and tokens are left out on purpose.
+DOCUMENTED_HEADERS: dict[str, tuple[str, ...]] = {
+    "standard": ("webhook-id", "webhook-timestamp", "svix-id", "svix-timestamp"),
+    "stripe": (),
+    "github": (
+        "x-github-delivery", "x-github-event", "x-github-hook-id",
+        "x-github-hook-installation-target-id", "x-github-hook-installation-target-type",
+        "x-github-enterprise-host", "x-github-enterprise-version",
+    ),
+    "slack": ("x-slack-request-timestamp", "x-slack-retry-num", "x-slack-retry-reason"),
+    "shopify": (
+        "x-shopify-topic", "x-shopify-shop-domain", "x-shopify-api-version", "x-shopify-webhook-id",
+        "x-shopify-event-id", "x-shopify-triggered-at", "x-shopify-name",
+    ),
+    "token": (
+        "idempotency-key", "webhook-id", "x-gitlab-event", "x-gitlab-event-uuid",
+        "x-gitlab-instance", "x-gitlab-webhook-uuid",
+    ),
+}  # fmt: skip
+COMMON_HEADERS = ("content-type", "user-agent")
 
 
 class Refused(Exception):
@@ -23,20 +44,34 @@ class Refused(Exception):
 
 
 class Delivery(NamedTuple):
-    """`id` is the same however often it is sent, and nobody but the sender can give it another.
-    Without one each is new. `answers_only`: it wants an answer and starts nothing."""
+    """`id` is the same each time the sender repeats the delivery. If it is empty, every delivery
+    is new. `answers_only`: the sender only tests the address, and no job starts. `empty_reply`: the
+    sender would show a response body to a person, or treat it as an error."""
 
     id: str
     event: str = ""
     challenge: str | None = None
     answers_only: bool = False
+    empty_reply: bool = False
 
 
-class Received(NamedTuple):
+@dataclass
+class Received:
+    """One request. `body` is decompressed, and `compressed` is the body as it arrived, if that
+    differs."""
+
     headers: Headers
     body: bytes
-    data: Any  # what the body says, if it is JSON
     now_s: float
+    compressed: bytes | None = None
+
+    @cached_property
+    def data(self) -> Any:
+        """The parsed body. Use it only after the signature check, so strangers cause no parsing."""
+        return data_of(self.body, self.header("Content-Type"))
+
+    def header(self, name: str) -> str:
+        return repaired_text(self.headers.get(name, ""))
 
     def field(self, *names: str) -> str:
         """A text within the body, or ""."""
@@ -45,78 +80,109 @@ class Received(NamedTuple):
             found = found.get(name) if isinstance(found, dict) else None
         return found if isinstance(found, str) else ""
 
+    def digests(self, keys: Iterable[bytes], prefix: str = "") -> Iterator[bytes]:
+        """The valid HMACs of the prefix and the body. No standard says whether a sender signs
+        before or after it compresses, so both are valid."""
+        bodies = [self.body] if self.compressed is None else [self.body, self.compressed]
+        for key in keys:
+            for body in bodies:
+                yield hmac.digest(key, prefix.encode() + body, hashlib.sha256)
+
 
 def read(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
     """Raises Refused unless it is signed with one of the secrets."""
     return SENDERS[sender]([*secrets], received)
 
 
+def body_id(sender: str, received: Received) -> str:
+    """The id of a delivery for a hook that deduplicates by body. Shopify sends equal bodies for
+    different topics and shops, for example when an order is created and paid at once."""
+    digest = hashlib.sha256(received.body).hexdigest()
+    if sender != "shopify":
+        return digest
+    parts = received.header("X-Shopify-Shop-Domain"), received.header("X-Shopify-Topic"), digest
+    return " ".join(filter(None, parts))
+
+
+def documented_headers(sender: str, received: Received) -> dict[str, str]:
+    """The headers that a job may get, with names in lower case."""
+    names = (*COMMON_HEADERS, *DOCUMENTED_HEADERS[sender])
+    return {name: received.header(name) for name in names if name in received.headers}
+
+
+def _id_and_body(sender: str, received: Received, *headers: str) -> str:
+    """For senders whose ids are not signed. Because the body is a part of the id, an old delivery
+    that somebody sends again under a future id cannot suppress the real delivery with that id."""
+    ids = filter(None, map(received.header, headers))
+    return " ".join((*ids, body_id(sender, received)))
+
+
 def _standard(secrets: list[str], received: Received) -> Delivery:
-    headers = received.headers
-    prefix = "webhook" if "webhook-id" in headers else "svix"
+    prefix = "webhook" if "webhook-id" in received.headers else "svix"
     message_id, sent, signatures = (
-        _header(headers, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
+        _header(received, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
     )
-    signed = f"{message_id}.{sent}.".encode() + received.body
     keys = [key for secret in secrets for key in {library_key(secret), secret.encode()} if key]
-    digests = (base64.b64encode(_digest(key, signed)).decode() for key in keys)
-    _require((f"v1,{digest}" for digest in digests), signatures.split())
+    digests = received.digests(keys, f"{message_id}.{sent}.")
+    _require((f"v1,{base64.b64encode(each).decode()}" for each in digests), signatures.split())
     _require_recent(sent, received.now_s)
     return Delivery(message_id, received.field("type"))
 
 
 def _stripe(secrets: list[str], received: Received) -> Delivery:
-    parts = [
-        part.partition("=") for part in _header(received.headers, "Stripe-Signature").split(",")
-    ]
+    parts = [part.partition("=") for part in _header(received, "Stripe-Signature").split(",")]
     sent = next((value for name, _, value in parts if name.strip() == "t"), "")
-    signed = f"{sent}.".encode() + received.body
-    _require(_hex(secrets, signed), (value for name, _, value in parts if name.strip() == "v1"))
+    given = (value for name, _, value in parts if name.strip() == "v1")
+    _require(_hex(secrets, received, f"{sent}."), given)
     _require_recent(sent, received.now_s)
     return Delivery(received.field("id"), received.field("type"))
 
 
 def _github(secrets: list[str], received: Received) -> Delivery:
-    """Its id is not signed, and who has seen a delivery could send it again under another one. So
-    the body says whether it is the same."""
-    signature = _header(received.headers, "X-Hub-Signature-256")
-    _require((f"sha256={each}" for each in _hex(secrets, received.body)), [signature])
-    event = received.headers.get("X-GitHub-Event", "")
-    return Delivery(_same(received.body), event, answers_only=event == "ping")
+    signature = _header(received, "X-Hub-Signature-256")
+    _require((f"sha256={each}" for each in _hex(secrets, received)), [signature])
+    event = received.header("X-GitHub-Event")
+    delivery_id = _id_and_body("github", received, "X-GitHub-Delivery")
+    return Delivery(delivery_id, event, answers_only=event == "ping")
 
 
 def _slack(secrets: list[str], received: Received) -> Delivery:
-    sent = _header(received.headers, "X-Slack-Request-Timestamp")
-    signature = _header(received.headers, "X-Slack-Signature")
-    signed = f"v0:{sent}:".encode() + received.body
-    _require((f"v0={each}" for each in _hex(secrets, signed)), [signature])
+    # Slack checks the certificate of a slash command with a small form that may be unsigned.
+    if len(received.body) <= SSL_CHECK_BYTES_MAX and received.field("ssl_check") == "1":
+        return Delivery("", "ssl_check", answers_only=True, empty_reply=True)
+    sent = _header(received, "X-Slack-Request-Timestamp")
+    signature = _header(received, "X-Slack-Signature")
+    _require((f"v0={each}" for each in _hex(secrets, received, f"v0:{sent}:")), [signature])
     _require_recent(sent, received.now_s)
     kind = received.field("type")
     if kind == "url_verification":
         return Delivery("", kind, received.field("challenge"), answers_only=True)
     event = received.field("event", "type") or kind or received.field("command")
-    return Delivery(received.field("event_id") or signature, event)
+    # Only the Events API ignores the response body. Commands and interactions act on it.
+    delivery_id = received.field("event_id") or signature
+    return Delivery(delivery_id, event, empty_reply=kind != "event_callback")
 
 
 def _shopify(secrets: list[str], received: Received) -> Delivery:
-    """As with GitHub, its id is not signed. Nor is the topic, but an order that is created and paid
-    at once comes twice with the same body."""
-    signature = _header(received.headers, "X-Shopify-Hmac-Sha256")
-    keys = (secret.encode() for secret in secrets)
-    _require((base64.b64encode(_digest(key, received.body)).decode() for key in keys), [signature])
-    topic = received.headers.get("X-Shopify-Topic", "")
-    return Delivery(f"{topic} {_same(received.body)}", topic)
+    signature = _header(received, "X-Shopify-Hmac-Sha256")
+    digests = received.digests(secret.encode() for secret in secrets)
+    _require((base64.b64encode(each).decode() for each in digests), [signature])
+    delivery_id = _id_and_body("shopify", received, "X-Shopify-Webhook-Id", "X-Shopify-Event-Id")
+    return Delivery(delivery_id, received.header("X-Shopify-Topic"))
 
 
 def _token(secrets: list[str], received: Received) -> Delivery:
-    headers = received.headers
-    given = headers.get("X-Gitlab-Token") or headers.get("Authorization", "")
+    given = received.header("X-Gitlab-Token") or received.header("Authorization")
     if not given:
         raise Refused("it has no token: send the secret as `Authorization: Bearer ...`")
-    _require(secrets, [given.removeprefix("Bearer ")], "the token is another one")
-    names = ("Idempotency-Key", "webhook-id", "X-Gitlab-Event-UUID")
-    message_id = next((headers[name] for name in names if name in headers), "")
-    return Delivery(message_id, headers.get("X-Gitlab-Event", "") or received.field("type"))
+    scheme, _, token = given.partition(" ")
+    offered = [given, token] if scheme.lower() == "bearer" else [given]
+    _require(secrets, offered, "the token is another one")
+    delivery_id = received.header("Idempotency-Key") or received.header("webhook-id")
+    if not delivery_id and received.header("X-Gitlab-Event-UUID"):
+        # GitLab gives the same UUID to all events that one event causes through webhooks.
+        delivery_id = _id_and_body("token", received, "X-Gitlab-Event-UUID")
+    return Delivery(delivery_id, received.header("X-Gitlab-Event") or received.field("type"))
 
 
 SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
@@ -129,23 +195,15 @@ SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
 }
 
 
-def _header(headers: Headers, name: str) -> str:
-    value = headers.get(name)
+def _header(received: Received, name: str) -> str:
+    value = received.header(name)
     if not value:
         raise Refused(f"it has no header {name}: is the sender another one, or has it no secret?")
     return value
 
 
-def _same(body: bytes) -> str:
-    return hashlib.sha256(body).hexdigest()
-
-
-def _digest(key: bytes, signed: bytes) -> bytes:
-    return hmac.digest(key, signed, hashlib.sha256)
-
-
-def _hex(secrets: list[str], signed: bytes) -> Iterator[str]:
-    return (_digest(secret.encode(), signed).hex() for secret in secrets)
+def _hex(secrets: list[str], received: Received, prefix: str = "") -> Iterator[str]:
+    return (each.hex() for each in received.digests(map(str.encode, secrets), prefix))
 
 
 def _require(
@@ -165,18 +223,3 @@ def _require_recent(sent: str, now_s: float) -> None:
     if abs(late_s) > OLD_SECONDS:
         when = "ago" if late_s > 0 else "from now"
         raise Refused(f"it was signed {abs(late_s):.0f} s {when}: is a clock wrong?")
-
-
-def data_of(body: bytes, kind: str) -> Any:
-    """What a body says: JSON, whatever it is called, the fields of a form, or its text. GitHub and
-    Slack put JSON into the field `payload` of a form."""
-    text = body.decode(errors="replace")
-    try:
-        data = msgspec.json.decode(body)
-        return text if is_too_deep(b"[%b]" % body) else data  # it becomes a part of the payload
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        pass
-    if not kind.startswith("application/x-www-form-urlencoded"):
-        return text
-    fields = dict(parse_qsl(text, keep_blank_values=True))
-    return data_of(fields["payload"].encode(), "") if [*fields] == ["payload"] else fields

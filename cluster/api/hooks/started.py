@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -13,24 +13,37 @@ from cluster.actors.services import Services
 from cluster.api.access.principals import Principal, prefix_of
 from cluster.api.access.rights import ROLES
 from cluster.api.errors import ProblemError, require_rules
+from cluster.api.hooks.bodies import lenient_json
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.keys import Said
+from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.notes import said_of
 from cluster.api.jobs.submission import RequestKey, recall_full, submit
 from cluster.machine.commands import JobGroup
 from cluster.machine.results import Submitted
 from cluster.machine.workflows.conditions import value_at
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
 from quorate.wire.started import StartedRequest
 
 FIELDS = StartedRequest.__struct_fields__
 _decode = msgspec.json.Decoder(StartedRequest).decode
 
 
-def definition_of(services: Services, job: StartedRequest) -> bytes:
-    """As it is kept, and shown. Raises ProblemError for what could not be submitted then."""
+def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
+    """As it is kept, and shown. `tag` is added to each job. Raises ProblemError for what could not
+    be submitted then."""
+    if len(tag) > LABEL_CHARACTERS_MAX:
+        raise refuse(
+            "/name",
+            f"The name is {len(tag) - LABEL_CHARACTERS_MAX} characters too long for the tag that "
+            f"each job gets ({tag:.20}...). Choose a shorter name.",
+        )
+    if len(job.tags or ()) >= TAGS_MAX:
+        told = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
+        raise refuse("/job/tags", told)
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
     require_rules(request, "/job")
@@ -42,16 +55,37 @@ def definition_of(services: Services, job: StartedRequest) -> bytes:
         for name in FIELDS
         if (value := getattr(job, name)) is not UNSET and value != getattr(default, name)
     }
-    return encode_json(said)
+    definition = encode_json(said)
+    _require_readable(definition)
+    return definition
 
 
-def request_of(definition: bytes, event: str, body: Any, tag: str) -> JobRequest:
+def _require_readable(definition: bytes) -> None:
+    """The payloads of follow-up jobs are stored unparsed, but clients parse them in every list."""
+    if is_too_deep(definition):
+        raise refuse("/job", f"The job is nested too deeply. {NESTED_MAX} levels are allowed.")
+    try:
+        msgspec.json.decode(definition)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise refuse(
+            "/job",
+            f"The payload of a follow-up job has a value that JSON clients cannot read ({error}). "
+            "Send that value as a string.",
+        ) from None
+
+
+def request_of(
+    definition: bytes, event: str, body: Any, tag: str, headers: Mapping[str, str] | None = None
+) -> JobRequest:
     """For one of them. `body` is what any JSON can be made of."""
     job = _decode(definition)
-    request = _request(job, encode_json({"event": event, "body": body}))
+    payload = {"event": event, "body": body}
+    if headers is not None:
+        payload["headers"] = headers
+    request = _request(job, encode_json(payload))
     request.tags = [*(request.tags or ()), tag]
     if job.key is not None:
-        known = msgspec.json.decode(body) if isinstance(body, Raw) else body
+        known = lenient_json(bytes(body)) if isinstance(body, Raw) else body
         request.unique_key = _key_of(value_at(known, job.key))
     return request
 

@@ -25,7 +25,7 @@ from cluster.api.http.consistency import LEVELS, confirm
 from cluster.api.http.relay import ASKED, relay
 from cluster.api.http.tls import peer_context
 from cluster.api.jobs.archives import SAFE_METHODS, NotHereError, from_others
-from cluster.api.routing import SERVICES, Endpoint, ReadQuery, Served
+from cluster.api.routing import DROPPED_BYTES_HEADER, SERVICES, Endpoint, ReadQuery, Served
 from cluster.history import HistoryError
 
 LEADER_WAIT_SECONDS = 1.0
@@ -139,7 +139,11 @@ class Forwarding:
             if leader is not None and ASKED in request.headers:
                 return await relay(request, request.app[SESSION], leader, self._headers(request))
             raise ProblemError("not_leader", "workers connect to the leader", leader=leader)
-        served.require_fit(request.content_length or 0)  # else the leader would wait for all of it
+        size = request.content_length or 0
+        if served.endpoint.on_refusal is not None and not served.fits(size):
+            # The leader counts the refusals of this route, so it has to see the request.
+            return await self._elsewhere(request, handler, served.endpoint, dropped_bytes=size)
+        served.require_fit(size)  # else the leader would wait for all of it
         return await self._elsewhere(request, handler, served.endpoint)
 
     async def _here(self, request: web.Request, handler: Handler, level: str) -> web.StreamResponse:
@@ -165,12 +169,14 @@ class Forwarding:
         return await from_others(request, self._services, request.app[SESSION], missing)
 
     async def _elsewhere(
-        self, request: web.Request, handler: Handler, endpoint: Endpoint
+        self, request: web.Request, handler: Handler, endpoint: Endpoint, dropped_bytes: int = 0
     ) -> web.StreamResponse:
         """Ask the leader; once more, if that cannot do anything twice."""
         if len(self._waiting) >= FORWARDED_MAX:
             raise ProblemError("overloaded", "too many requests wait for the leader's answer")
         headers = self._headers(request)
+        if dropped_bytes:
+            headers[DROPPED_BYTES_HEADER], headers["Content-Length"] = str(dropped_bytes), "0"
         repeatable = request.method in SAFE_METHODS or issubclass(endpoint.query, ReadQuery)
         if repeatable and request.body_exists:
             await request.read()  # a stream could be sent only once
@@ -243,6 +249,7 @@ class Forwarding:
         self, request: web.Request, endpoint: Endpoint, leader: str, headers: CIMultiDict[str]
     ) -> web.StreamResponse:
         patience_s = endpoint.patience_s
+        has_body = headers.get("Content-Length") != "0"
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=patience_s)
         async with contextlib.AsyncExitStack() as stack:
             if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
@@ -257,7 +264,7 @@ class Forwarding:
                         request.app[SESSION].request(
                             request.method,
                             URL(leader + request.rel_url.raw_path_qs, encoded=True),
-                            data=await _body(request, limit, patience_s),
+                            data=await _body(request, limit, patience_s) if has_body else None,
                             headers=headers,
                             timeout=timeout,
                             allow_redirects=False,

@@ -14,9 +14,11 @@ from msgspec import Meta, Raw
 from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import NO_TENANT
+from cluster.actors.payloads.envelopes import GONE
 from cluster.actors.proposals.signing import SIGNER
 from cluster.actors.services import Services
 from cluster.actors.slices import Slices
+from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_QUEUE
 from cluster.api.access.tenants import own, shown
@@ -158,7 +160,7 @@ async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> 
         raise ProblemError("payload_too_large", told)
     if is_too_deep(value):
         raise ProblemError("validation", "this is nested too deeply", pointer="/value")
-    if found := misfit(msgspec.json.decode(row.schema), _read(value, "/value")):
+    if found := misfit(msgspec.json.decode(plain(services, row.schema)), _read(value, "/value")):
         raise ProblemError("validation", found.text, pointer=f"/value{found.pointer}")
     result = await services.proposer.propose(AnswerQuestion(row.id, value, by))
     now = questions(services.raft.state).find(row.id) or row
@@ -187,7 +189,9 @@ def _linked(call: Call[Any, Any]) -> Question:
     name, _, secret = call.path("link").partition("-")
     table = questions(call.services.raft.state)
     row = table.find(job_id_of(name) or 0)
-    known = "" if row is None else row.secret
+    known = "" if row is None else call.services.data_keys.opened_text(row.secret)
+    if known == GONE.decode():  # The tenant was deleted.
+        known = ""
     if row is None or not known or not hmac.compare_digest(known.encode(), secret.encode()):
         raise ProblemError(
             "unknown_question", "this link is not whole, or its question is long over"

@@ -8,6 +8,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cluster.actors.payloads.data_keys import tenant_of
 from cluster.actors.services import Services
 from cluster.api.access.creators import made_now
 from cluster.api.access.decryption import plain
@@ -344,6 +345,15 @@ def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -
     other jobs."""
     command = retry_command(services, [], changes)
     new = command.changes
+    tenant = tenant_of(view.spec.queue)
+    leaves_tenant = new.queue is not None and tenant_of(new.queue) != tenant
+    if leaves_tenant and services.data_keys.find(tenant) is not None:
+        raise ProblemError(
+            "conflict",
+            f"The payloads of {tenant} are encrypted, so its jobs cannot be cloned into a queue "
+            f"outside that tenant. Choose a queue of {tenant}, or submit a new job.",
+            pointer="/queue",
+        )
     payload = new.payload if new.payload is not None else plain(services, view.payload)
     check_payload(payload, services.settings)
     group = JobGroup(made_now(changed_spec(view.spec, new)), [payload], command.run_at_ms)

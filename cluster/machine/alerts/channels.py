@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import HOLDS, SHARING
+from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows, forget_named
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.shares import full_text
 from cluster.machine.results import DONE, Rejected, Result
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-Text = Annotated[str, Meta(max_length=2_200)]
+TEXT_CHARACTERS_MAX = 2_200
+Text = Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX)]
+SealedText = Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX * SEALED_GROWTH)]
 
 
 class Channel(Struct, array_like=True, frozen=True, gc=False):
@@ -28,8 +30,8 @@ class Channel(Struct, array_like=True, frozen=True, gc=False):
 
     name: Name
     kind: Name
-    url: Text = ""
-    secret: Text = ""
+    url: SealedText = ""
+    secret: SealedText = ""
     sender: Text = ""
     receivers: tuple[Text, ...] = ()
     changed_ms: Ms = 0
@@ -104,6 +106,8 @@ NOUN = Noun(
     shown=lambda row: {"kind": row.kind, "changed_ms": row.changed_ms},
     of_tenants=("channel",),
     forget=forget_named(Channels),
+    sealed={SetChannel: ("url", "secret", "sender", "receivers")},
+    sealed_since=ISOLATION,
     refusals={
         Rejected.IN_USE: ("in_use", "an alert uses it: change that first"),
         Rejected.FULL: ("conflict", full_text("channels", Channels.rows_max, Channels.rows_share)),

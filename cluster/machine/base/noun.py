@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 Look: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
 Forget: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
 
+# A sealed text is at most this many times as long as the limit of its plain text. JSON takes up to
+# six bytes for a character, base64 adds a third, and the envelope has a header.
+SEALED_GROWTH = 9
+
 
 def all_but_name(row: Any) -> dict[str, Any]:
     return {field: getattr(row, field) for field in row.__struct_fields__[1:]}
@@ -43,8 +47,10 @@ class Noun(Struct, frozen=True, kw_only=True):
     tenant had, in steps.
 
     `sealed` names the fields in which tenants say what is encrypted under their keys before the log
-    has it: JSON as bytes, or text. Of a `Put` they are those of its row. What is in jobs takes more
-    than that, see `cluster/actors/payloads/sealing.py`.
+    has it: JSON as bytes, text, conditions, or tuples of these. If the command carries a row, they
+    are fields of that row. They are encrypted from the feature level `sealed_since` on, because
+    older members would not decrypt them. What is in jobs takes more than that, see
+    `cluster/actors/payloads/sealing.py`.
 
     `refusals` are the codes and the wording for clients, of refusals that mean something special
     here."""
@@ -62,6 +68,7 @@ class Noun(Struct, frozen=True, kw_only=True):
     tenants: tuple[str, ...] = ()
     forget: Forget | None = None
     sealed: Mapping[type[Struct], tuple[str, ...]] = {}
+    sealed_since: int = 0
     refusals: Mapping[Rejected, tuple[str, str]] = {}
 
     def look_at(self, state: State, command: Any) -> tuple[str, Any]:

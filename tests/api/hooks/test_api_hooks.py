@@ -28,6 +28,11 @@ async def deliver(
     return await api("POST", f"/v1/hooks/{hook}", body.encode(), **headers)
 
 
+def repetition(first: Answer) -> dict[str, Any]:
+    reason = f"This repeats the delivery that started job {first.json['job_id']}."
+    return {**first.json, "is_new": False, "reason": reason}
+
+
 async def test_a_delivery_starts_its_job_once(api: Api) -> None:
     view = await api("PUT", "/v1/hooks/code", HOOK)
     assert (view.json["path"], SECRET in str(view.json)) == ("/v1/hooks/code", False)
@@ -39,7 +44,7 @@ async def test_a_delivery_starts_its_job_once(api: Api) -> None:
         "builds", ["hook:code"], "hook code",
     )  # fmt: skip
     again = await deliver(api, '{"ref": "main"}')
-    assert (again.status, again.json) == (200, {**first.json, "is_new": False})
+    assert (again.status, again.json) == (200, repetition(first))
     assert (await deliver(api, '{"ref": "next"}')).json["is_new"]
 
 
@@ -52,7 +57,9 @@ async def test_what_has_failed_runs_again(api: Api) -> None:
     error = AttemptError(int(job_id), 1, "ValueError", "no good")
     assert await api.node.registry.fail(worker.id, [error]) == []
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "failed"
-    assert (await deliver(api, "{}")).json == {"job_id": job_id, "is_new": False, "challenge": None}
+    again = (await deliver(api, "{}")).json
+    assert (again["job_id"], again["is_new"]) == (job_id, False)
+    assert "had failed, and runs again" in again["reason"]
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] != "failed"
 
 
@@ -70,7 +77,7 @@ async def test_a_full_queue_is_told_but_not_to_who_repeats(api: Api) -> None:
     await api("PUT", "/v1/hooks/code", HOOK)
     first = await deliver(api, "1")
     await api("PATCH", "/v1/queues/builds", {"jobs_max": 1})
-    assert (await deliver(api, "1")).json == {**first.json, "is_new": False}
+    assert (await deliver(api, "1")).json == repetition(first)
     assert (await deliver(api, "2")).code == "queue_full"
     view = await api.get("/v1/hooks/code")
     assert (view["refused"], "maximum of 1" in view["refusal"]) == (1, True)

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from multidict import CIMultiDict
 
-from cluster.api.hooks.senders import Delivery, Received, Refused, data_of, read
+from cluster.api.hooks.bodies import data_of
+from cluster.api.hooks.senders import Received, Refused, read
 
 SLACK = (
     "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&"
@@ -48,8 +49,7 @@ DOCUMENTED: list[tuple[str, str, dict[str, str], str, int, str, str]] = [
 
 def received(headers: dict[str, str], body: str, now_s: float) -> Received:
     kind = "application/x-www-form-urlencoded" if "&" in body else ""
-    raw = body.encode()
-    return Received(CIMultiDict(headers), raw, data_of(raw, kind), now_s)
+    return Received(CIMultiDict({**headers, "Content-Type": kind}), body.encode(), now_s)
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_a_documented_delivery_is_taken_and_a_forged_one_is_not(
     sender: str, secret: str, headers: dict[str, str], body: str, sent_s: int, id: str, event: str
 ) -> None:
     said = received(headers, body, sent_s + 299)
-    assert read(sender, ["another secret", secret], said) == Delivery(id, event)
+    assert read(sender, ["another secret", secret], said)[:2] == (id, event)
     for forged in (
         received(headers, body + " ", sent_s),
         received({name: f"{text}0" for name, text in headers.items()}, body, sent_s),
@@ -85,7 +85,7 @@ def test_stripe_signs_time_and_body() -> None:
     body, now_s = '{"id": "evt_1", "type": "invoice.paid"}', int(time.time())
     headers = {"Stripe-Signature": stripe(body, now_s, "whsec_new")}
     said = received(headers, body, now_s)
-    assert read("stripe", ["whsec_new", "whsec_old"], said) == Delivery("evt_1", "invoice.paid")
+    assert read("stripe", ["whsec_new", "whsec_old"], said)[:2] == ("evt_1", "invoice.paid")
     with pytest.raises(Refused, match="another secret"):
         read("stripe", ["whsec_old"], said)
 

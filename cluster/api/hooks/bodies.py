@@ -1,0 +1,126 @@
+"""Reads the bodies of deliveries: compression, character sets, forms, and JSON that is not strict.
+
+The user cannot change what a sender sends, so a body is repaired where its meaning is clear.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import zlib
+from contextlib import suppress
+from typing import Any
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from cluster.api.errors import ProblemError
+from quorate.wire.parsing.nesting import is_too_deep
+from quorate.wire.parsing.text import decode_text
+
+FORM = "application/x-www-form-urlencoded"
+COMPRESSED = ("gzip", "x-gzip", "deflate")
+GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS  # zlib detects which of the two headers the data has
+MEMBERS_MAX = 100  # A gzip file may consist of several members.
+INTEGER_DIGITS_MAX = 4_000  # Python refuses to read much longer integers.
+
+_CHARSET = re.compile(r";\s*charset\s*=\s*\"?([\w-]+)", re.IGNORECASE)
+_SURROGATE = re.compile("[\ud800-\udfff]")
+# The error handler `surrogateescape` turns each byte that is not UTF-8 into one of these.
+_ESCAPED_TO_LATIN_1 = {0xDC00 + byte: byte for byte in range(0x80, 0x100)}
+
+
+def decompressed(body: bytes, encoding: str, bytes_max: int) -> bytes:
+    """The body without its Content-Encoding. Decompression stops at `bytes_max`, so a small body
+    cannot fill the memory. Raises ProblemError."""
+    encoding = encoding.strip().lower()
+    if encoding in ("", "identity"):
+        return body
+    if encoding not in COMPRESSED:
+        raise ProblemError(
+            "unsupported_encoding",
+            f"Content-Encoding {encoding!a:.40} is not supported. Send the body uncompressed, or "
+            "use gzip or deflate.",
+        )
+    plain = b""
+    for _ in range(MEMBERS_MAX):
+        member = zlib.decompressobj(GZIP_OR_ZLIB)
+        try:
+            plain += member.decompress(body, bytes_max + 1 - len(plain))
+        except zlib.error:
+            break
+        if len(plain) > bytes_max:
+            raise ProblemError(
+                "payload_too_large",
+                f"The decompressed body is larger than the limit of {bytes_max} bytes.",
+            )
+        if not member.eof:
+            break
+        if not (body := member.unused_data):
+            return plain
+    raise ProblemError(
+        "bad_request",
+        f"The body is not complete, valid {encoding} data. Check the sender's Content-Encoding.",
+    )
+
+
+def data_of(body: bytes, content_type: str) -> Any:
+    """The value of a body: JSON regardless of the content type, else the fields of a form, else
+    text. GitHub and Slack put JSON into the field `payload` of a form."""
+    with suppress(ValueError):
+        return _json_of(body, content_type)
+    if not content_type.lower().startswith(FORM):
+        try:
+            return decode_text(body, _charset(content_type))
+        except ValueError:
+            return body.decode(errors="replace")
+    fields = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
+    return data_of(fields["payload"].encode(), "") if [*fields] == ["payload"] else fields
+
+
+def _json_of(body: bytes, content_type: str) -> Any:
+    """Raises ValueError if the body is not JSON, or is nested too deeply for a payload."""
+    try:
+        text = decode_text(body, _charset(content_type))
+    except ValueError:
+        text = repaired_text(body.decode(errors="surrogateescape"))
+    encoded = text.encode()
+    if is_too_deep(b"[%b]" % encoded):  # The payload adds one level around the body.
+        raise ValueError("the body is nested too deeply")
+    return lenient_json(encoded)
+
+
+def _charset(content_type: str) -> str:
+    declared = _CHARSET.search(content_type)
+    return declared[1] if declared else ""
+
+
+def repaired_text(text: str) -> str:
+    """Reads the bytes that were not UTF-8 as Latin-1, in text decoded with `surrogateescape`."""
+    return text if text.isascii() else text.translate(_ESCAPED_TO_LATIN_1)
+
+
+def lenient_json(text: bytes) -> Any:
+    """Decodes UTF-8 JSON into a value that every strict decoder can read again.
+
+    A number that a float cannot hold (`NaN`, `1e999`) becomes a string with the same characters.
+    An unpaired surrogate, such as half an emoji, becomes U+FFFD. Raises ValueError."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        return msgspec.json.decode(text)
+    try:
+        value = json.loads(
+            text.decode(), strict=False, parse_constant=str, parse_float=_float, parse_int=_integer
+        )
+        return json.loads(_SURROGATE.sub("\ufffd", json.dumps(value, ensure_ascii=False)))
+    except RecursionError:
+        raise ValueError("the JSON is nested too deeply") from None
+
+
+def _float(text: str) -> float | str:
+    value = float(text)
+    return value if math.isfinite(value) else text
+
+
+def _integer(text: str) -> int | str:
+    return int(text) if len(text) <= INTEGER_DIGITS_MAX else text
