@@ -12,18 +12,21 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.named import forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.results import Rejected
-from cluster.plan import Ms
+from cluster.plan import Count, Id, Ms
 
 if TYPE_CHECKING:
+    from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
 EVENTS_MAX = 100_000
 BYTES_MAX = 64 << 20  # of all payloads that are kept
+EVENTS_SHARE, BYTES_SHARE = 1_000, 1 << 20  # guaranteed to each tenant
 NAME_CHARACTERS_MAX = 200
 PREFIX = "e:"  # among the keys that expire
 
@@ -45,6 +48,27 @@ class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
     ttl_ms: Ms
 
 
+class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
+    """An event that takes effect once for its `request_key`, if it has one.
+
+    `job_ids` are the jobs that rules have started for it. An event that has started jobs is never
+    refused for lack of room: the sender has checked the room before, and cannot take the jobs back.
+    """
+
+    request_key: str = ""
+    fingerprint: Id = 0
+    request_ttl_ms: Ms = 0
+    job_ids: list[Id] = []
+
+
+class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
+    """Make room for an event before its rules start their jobs. It is refused as the event would
+    be."""
+
+    name: Name
+    payload_bytes: Count
+
+
 class Events(Rows[str, Event]):
     """The last event of each name, until it expires."""
 
@@ -54,23 +78,36 @@ class Events(Rows[str, Event]):
     def __init__(self) -> None:
         super().__init__()
         self.by_name = self._rows
-        self._bytes = 0
+        self._names, self._bytes = Usage(), Usage()
 
-    def has_room(self, name: str, size: int) -> bool:
-        old = self.by_name.get(name)
-        if old is None and len(self.by_name) >= EVENTS_MAX:
+    def has_room(self, state: State, name: str, size: int) -> bool:
+        if not self.has_room_for_name(state, name):
             return False
-        return self._bytes + size - (len(old.payload) if old is not None else 0) <= BYTES_MAX
+        old = self.by_name.get(name)
+        more = size - (len(old.payload) if old is not None else 0)
+        return more <= 0 or self._bytes.has_room(
+            state, prefix_owner(name), more, limit=BYTES_MAX, share=BYTES_SHARE
+        )
+
+    def has_room_for_name(self, state: State, name: str) -> bool:
+        return name in self.by_name or self._names.has_room(
+            state, prefix_owner(name), 1, limit=EVENTS_MAX, share=EVENTS_SHARE
+        )
 
     def put(self, row: Event) -> None:
         self.drop(row.name)
         self.by_name[row.name] = row
-        self._bytes += len(row.payload)
+        self._count(row, +1)
 
     def drop(self, name: str) -> None:
         old = self.by_name.pop(name, None)
         if old is not None:
-            self._bytes -= len(old.payload)
+            self._count(old, -1)
+
+    def _count(self, row: Event, step: int) -> None:
+        owner = prefix_owner(row.name)
+        self._names.add(owner, step)
+        self._bytes.add(owner, step * len(row.payload))
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((PREFIX + row.name, row.expires_ms) for row in self.by_name.values())
@@ -84,15 +121,17 @@ class Events(Rows[str, Event]):
 
     def check(self) -> None:
         kept = sum(len(row.payload) for row in self.by_name.values())
-        assert kept == self._bytes, "kept events have another size"
+        assert kept == self._bytes.total, "kept events have another size"
+        assert len(self.by_name) == self._names.total, "another number of events is kept"
 
 
 NOUN = Noun(
     name="event",
     level=SHARING,
     tables=(Events,),
-    commands=(SendEvent,),
-    sealed={SendEvent: ("payload",)},
+    later={ISOLATION: (PublishEvent, MakeRoomForEvent)},
+    commands=(SendEvent, PublishEvent, MakeRoomForEvent),
+    sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
     reducers=("workflows.events",),
     forget=forget_named(Events),
     refusals={
@@ -100,6 +139,8 @@ NOUN = Noun(
             "conflict",
             "no room is left to keep events for later steps: send them with a shorter ttl, or 0 "
             "if no step asks for them",
-        )
+        ),
+        Rejected.BACKLOG_FULL: ("conflict", "Too many events of this name wait for functions."),
+        Rejected.BACKLOGS_FULL: ("conflict", "Too many events wait for functions."),
     },
 )

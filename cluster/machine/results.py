@@ -44,6 +44,9 @@ class Rejected(IntEnum):
     AFTER_REFUSED = 73  # what was said before it was refused: say it again
     JOB_OVER = 75  # only the history knows how it ended
     CALLED = 76  # a function that waited for this job does so no more
+    BACKLOG_FULL = 84  # too many events of one name wait for functions
+    BACKLOGS_FULL = 85  # too many events of one tenant wait for functions
+    EVENTS_LOST = 86  # events that a function asks for were dropped to make room
     TENANT_DELETED = 90  # an undo cannot bring back the jobs of a deleted tenant
 
 
@@ -136,6 +139,12 @@ class Delivered(Struct, array_like=True, frozen=True, gc=False):
 
     count: int
     expires_ms: int
+
+
+class DeliveredBefore(Delivered, array_like=True, frozen=True, gc=False):
+    """The first answer to an event that was repeated with its idempotency key."""
+
+    job_ids: list[int]
 
 
 Result = (

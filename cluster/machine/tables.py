@@ -31,6 +31,7 @@ from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import AnyTable, counted
 from cluster.machine.calendars import Calendars
 from cluster.machine.checkins import Checkins
+from cluster.machine.durable.backlogs import Backlogs
 from cluster.machine.durable.callers import Callers
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
@@ -270,7 +271,7 @@ class Tables:
         """What expires by the second, prefixed by its table; but for keys of requests and jobs."""
         tables = (
             *(self.locks, self.events, self.workflows),
-            *(self[Checkins], self[PastEvents], self.undo_log),
+            *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log),
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

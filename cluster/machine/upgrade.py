@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.commands import RaiseLevel
+from cluster.machine.durable import retention
 from cluster.machine.effects import Effects
-from cluster.machine.levels import CORRECTIONS, HOLDS, LINES, REPAIRS, SHARING
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION, LINES, REPAIRS, SHARING
 from cluster.machine.results import DONE, Result
 from cluster.machine.state import State
 from cluster.machine.workflows.keys import give_keys
@@ -33,4 +34,6 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
         for flow in state.tables.workflows.by_id.values():
             bound_pause(state, flow)  # no timer ended pauses before
         give_keys(state)
+    if was < ISOLATION <= state.level:
+        retention.take_over(state)
     return DONE

@@ -10,7 +10,7 @@ from .base import Answer, Request, Time
 from .parsing.job_fields import Payload
 
 TTL_SECONDS = 86_400.0
-TTL_SECONDS_MAX = 7 * 86_400.0
+TTL_SECONDS_MAX = 90 * 86_400.0
 
 
 class EventRequest(Request):
@@ -20,7 +20,7 @@ class EventRequest(Request):
         Meta(
             ge=0,
             le=TTL_SECONDS_MAX,
-            description="How long it is kept for steps that do not wait yet.",
+            description="How long the event is kept for steps and functions that do not wait yet.",
         ),
     ] = TTL_SECONDS
 

@@ -7,7 +7,8 @@ from typing import Any
 from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine.events import SendEvent
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.jobs.keys.table import JobKey, KeySet
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobSpec
@@ -61,4 +62,9 @@ def workflow(state: State, m: Move) -> c.Command:
 
 
 def send_event(state: State, m: Move) -> c.Command:
-    return SendEvent(("paid", "other")[m.a % 2], b"%d" % m.b, (0, 900, 60_000)[m.c % 3])
+    name, payload, ttl_ms = ("paid", "other")[m.a % 2], b"%d" % m.b, (0, 900, 60_000)[m.c % 3]
+    if state.level < ISOLATION or m.d % 5 == 0:
+        return SendEvent(name, payload, ttl_ms)
+    if m.d % 5 == 1:
+        return MakeRoomForEvent(name, len(payload))
+    return PublishEvent(name, payload, ttl_ms, ("", "e1", "e2")[m.d % 3], m.b % 2, 2_000)

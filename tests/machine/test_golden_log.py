@@ -41,7 +41,7 @@ from cluster.machine.durable.records import (
     Save,
     Wait,
 )
-from cluster.machine.events import SendEvent
+from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
@@ -203,6 +203,8 @@ SAMPLES: list[Command] = [
     ReleaseLock("db", "me"),
     SizeLock("db", 5),
     SendEvent("paid", b"7", 5),
+    PublishEvent("paid", b"7", 5, "key", 9, 60_000, [3]),
+    MakeRoomForEvent("paid", 1),
     RetryWorkflow(1, False),
     PauseWorkflow(5),
     c.SubmitLinked(
@@ -389,5 +391,6 @@ def test_refusals_keep_their_numbers() -> None:
         (65, "UNKNOWN_KEY"), (66, "LAST_ADMIN"), (67, "UNDONE"),
         (68, "UNKNOWN_SECRET"), (69, "UNKNOWN_SIGN_ON"), (70, "UNKNOWN"), (71, "TOO_MANY"),
         (72, "TOO_LARGE"), (73, "AFTER_REFUSED"), (75, "JOB_OVER"), (76, "CALLED"),
+        (84, "BACKLOG_FULL"), (85, "BACKLOGS_FULL"), (86, "EVENTS_LOST"),
         (90, "TENANT_DELETED"),
     ]  # fmt: skip

@@ -1,54 +1,157 @@
-"""/v1/events: what steps of workflows wait for."""
+"""/v1/events: events for the steps of workflows, for durable functions and for rules."""
 
 from __future__ import annotations
 
-from cluster.api.access.rights import SUBMIT_QUEUE
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from cluster.actors.services import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.rights import SUBMIT_JOBS
 from cluster.api.access.tenants import own, shown
+from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.rules import rules_for, start_jobs, start_late
+from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.labels import check_label
 from cluster.api.jobs.links import require_links
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, propose, request_key
+from cluster.api.jobs.submission import (
+    IDEMPOTENCY_KEY,
+    KEY_NUMBER,
+    KEY_TTL,
+    RequestKey,
+    request_key,
+)
 from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes
-from cluster.machine.events import Event, SendEvent
-from cluster.machine.results import Delivered, Rejected
+from cluster.api.routing import Call, Query, Routes, respond
+from cluster.machine import events
+from cluster.machine.base.shares import full_text
+from cluster.machine.durable import retention
+from cluster.machine.durable.backlogs import Backlogs
+from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.levels import ISOLATION
+from cluster.machine.results import Delivered, DeliveredBefore, Rejected, Result
+from cluster.machine.workflows.conditions import unmet
+from cluster.machine.workflows.events import answered_before, has_room
 from quorate.wire import events as wire
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.payload import ABSENT, NULL
 
 routes = Routes("workflows")
 
+SHORTER_TTL = "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
+
 
 @routes.add(
     "POST",
     "/v1/events/{name}",
     "Send an event to all steps that wait for it, now or soon, and start the jobs of rules",
-    need=SUBMIT_QUEUE,
+    need=SUBMIT_JOBS,
+    answer=wire.SentEvent,
     places={"name": Label},
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
-async def send_event(call: Call[wire.EventRequest, Query]) -> wire.SentEvent:
-    """A step that begins to wait later gets the last event of that name."""
-    services, body = call.services, call.body
-    known_as = own(check_label(call.path("name"), "/name"))
+async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
+    """A step that begins to wait later gets the last event of that name. A durable function gets
+    every event of that name since its job was created."""
+    services, state = call.services, call.services.raft.state
+    name = own(check_label(call.path("name"), "/name"))
     require_links(services)
-    payload = payload_of(body.payload, services.settings)
-    if len(payload) > services.settings.output_max_bytes:
-        most = services.settings.output_max_bytes
-        told = f"an event has at most {most} bytes, as a result does: send a reference"
-        raise ProblemError("payload_too_large", told, pointer="/payload")
-    payload = NULL if payload == ABSENT else payload
-    ttl_ms = ms(body.ttl_seconds)
-    if ttl_ms and not services.raft.state.tables.events.has_room(known_as, len(payload)):
-        raise refusal(Rejected.FULL, about=SendEvent(known_as, b"", 0))  # before any job begins
-    # Jobs first: with its key a repetition starts none again, and steps go on but once anyway.
-    key = request_key(call.request, call.raw, services)
-    rules = rules_for(services, known_as)
-    job_ids = await start_jobs(services, rules, known_as, payload, key)
-    result: Delivered = await propose(services, SendEvent(known_as, payload, ttl_ms))
-    event = Event(known_as, payload, result.expires_ms - ttl_ms, result.expires_ms)
-    job_ids += await start_late(services, rules, event)
-    return wire.SentEvent(shown(known_as), result.count, time_field(result.expires_ms), job_ids)
+    payload, ttl_ms, key = _payload(call), ms(call.body.ttl_seconds), _key(call)
+    # The state machine checks this, too, but a repetition must not start the job of a new rule.
+    if key.key and (before := answered_before(state, key.key, key.fingerprint)) is not None:
+        if isinstance(before, Rejected):
+            raise refusal(before)
+        return _answer(name, before, before.job_ids)
+    rules = rules_for(services, name)
+    starting = [row for row in rules if not unmet([*row.when], payload)]
+    # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
+    # after that, the repetition finds the jobs by its key and delivers the event.
+    if starting and key.key not in state.tables.requests:
+        _count_jobs(call, len(starting) * len(payload))
+        if ttl_ms:
+            await _require_room(services, name, len(payload))
+    job_ids = [*map(int, await start_jobs(services, starting, name, payload, key))]
+    command = SendEvent(name, payload, ttl_ms)
+    if services.raft.feature_level >= ISOLATION:
+        command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
+    result = await _propose(services, command)
+    if isinstance(result, DeliveredBefore):
+        return _answer(name, result, result.job_ids)
+    assert isinstance(result, Delivered)
+    event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
+    return _answer(name, result, [*job_ids, *await start_late(services, rules, event)])
+
+
+def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
+    settings = call.services.settings
+    payload = payload_of(call.body.payload, settings)
+    if len(payload) > (most := settings.output_max_bytes):
+        text = f"an event has at most {most} bytes, as a result does: send a reference"
+        raise ProblemError("payload_too_large", text, pointer="/payload")
+    return NULL if payload == ABSENT else payload
+
+
+def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
+    if KEY_NUMBER.name in call.request.headers:
+        text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the event without it."
+        raise ProblemError("validation", text)
+    return request_key(call.request, call.raw, call.services)
+
+
+def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
+    """The request and the payloads of the jobs that it starts count as one submission."""
+    submissions, who = call.request.app[SUBMISSIONS], WHO.get()
+    own_bytes = call.request.content_length or len(call.raw)
+    submissions.take_back(who, own_bytes)
+    submissions.count(call.services, who, own_bytes + job_bytes)
+
+
+async def _require_room(services: Services, name: str, payload_bytes: int) -> None:
+    if has_room(services.raft.state, name, payload_bytes):
+        return
+    if services.raft.feature_level < ISOLATION:
+        raise _refusal(services, Rejected.FULL, name)
+    await _propose(services, MakeRoomForEvent(name, payload_bytes))
+
+
+async def _propose(services: Services, command: SendEvent | MakeRoomForEvent) -> Result:
+    result = await services.proposer.propose(command)
+    if isinstance(result, Rejected):
+        raise _refusal(services, result, command.name)
+    return result
+
+
+def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
+    """A refusal for lack of room names the limit."""
+    state = services.raft.state
+    if rejected is Rejected.FULL and state.level < ISOLATION:
+        return refusal(rejected, about=SendEvent(name, b"", 0))
+    if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
+        text = full_text("event names", events.EVENTS_MAX, events.EVENTS_SHARE, SHORTER_TTL)
+    elif rejected is Rejected.FULL:
+        text = full_text("bytes of events", events.BYTES_MAX, events.BYTES_SHARE, SHORTER_TTL)
+    elif rejected is Rejected.BACKLOGS_FULL:
+        things = "bytes of events that durable functions have yet to receive"
+        advice = f"Let the functions catch up, or cancel them. {SHORTER_TTL}"
+        text = full_text(things, retention.BYTES_MAX, retention.BYTES_SHARE, advice)
+    elif rejected is Rejected.BACKLOG_FULL:
+        row = state.tables[Backlogs].by_name.get(name)
+        reader = 0 if row is None else retention.slow_reader(state, row)
+        advice = f"Let job {reader} catch up, or cancel it." if reader else SHORTER_TTL
+        text = (
+            f"The events named {shown(name)!r} that durable functions have yet to receive have "
+            f"reached the limit of {retention.NAME_BYTES_MAX:,} bytes. Nothing was stored. {advice}"
+        )
+    else:
+        return refusal(rejected)
+    return ProblemError("conflict", text)
+
+
+def _answer(name: str, result: Delivered, job_ids: Iterable[int | str]) -> web.Response:
+    expires_at = time_field(result.expires_ms)
+    answer = wire.SentEvent(shown(name), result.count, expires_at, [*map(str, job_ids)])
+    return respond(answer, headers=REPLAYED if isinstance(result, DeliveredBefore) else None)

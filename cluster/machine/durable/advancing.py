@@ -6,8 +6,10 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
+from cluster.machine.durable import retention
 from cluster.machine.durable.answering import ask
 from cluster.machine.durable.calling import call, close
 from cluster.machine.durable.records import (
@@ -26,8 +28,8 @@ from cluster.machine.durable.records import (
 )
 from cluster.machine.durable.renewing import renew
 from cluster.machine.durable.repeating import begin
-from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.durable.waking import functions, take_event
+from cluster.machine.durable.table import Functions
+from cluster.machine.durable.waking import functions, next_event, take_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.unfinished import step_aside
@@ -134,6 +136,10 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
     if fault := _fault_of(table, row, wait.size):
         return fault
+    if wait.events and state.level >= ISOLATION:
+        retention.note_wait(state, wait)
+        if retention.report_loss(state, row, wait):
+            return Rejected.EVENTS_LOST
     table.open(row, wait if asked is None else ask(state, job, wait, asked))
     _look_back(state, row, row.waits[-1], effects)
     return 0
@@ -150,11 +156,6 @@ def _fault_of(table: Functions, row: Function, size: int) -> Rejected | None:
 
 def _look_back(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     """What it waits for may have come since the job was created."""
-    events, heard = state.tables[PastEvents], row.heard or {}
-    found = [
-        event
-        for name in wait.events
-        if (event := events.after(name, heard.get(name, 0), row.job_id)) is not None
-    ]
+    found = [event for name in wait.events if (event := next_event(state, row, name)) is not None]
     if found:
         take_event(state, row, wait, min(found, key=lambda event: event.number), effects)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
+from cluster.machine.durable.backlogs import AskedTopics, Backlogs
 from cluster.machine.durable.callers import Callers
 from cluster.machine.durable.records import AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
@@ -19,16 +20,18 @@ if TYPE_CHECKING:
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Its events; its functions go with their jobs."""
-    events = state.tables[PastEvents]
-    for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
-        events.drop(name)
-        yield
+    state.tables[AskedTopics].drop(tenant)
+    for events in (state.tables[PastEvents], state.tables[Backlogs]):
+        for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
+            events.drop(name)
+            yield
 
 
 NOUN = Noun(
     name="function",
     level=RELAYS,
-    tables=(Functions, PastEvents, Callers),
+    later={ISOLATION: (Backlogs, AskedTopics)},
+    tables=(Functions, PastEvents, Callers, Backlogs, AskedTopics),
     commands=(AdvanceFunctions,),
     reducers=("durable.advancing",),
     forget=_forget,
@@ -37,6 +40,12 @@ NOUN = Noun(
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),
         Rejected.TOO_LARGE: ("payload_too_large", "the results of the function are too large"),
         Rejected.AFTER_REFUSED: ("conflict", "what was said before it was refused"),
+        Rejected.EVENTS_LOST: (
+            "conflict",
+            "Events for this wait were dropped to make room before the function first asked for "
+            "them, so it cannot get all of them in order. Retry the job to go on with the events "
+            "that are left.",
+        ),
         Rejected.CALLED: ("conflict", "the function that called this job waits for it no more"),
     },
 )

@@ -228,6 +228,8 @@ class EventColumns(Struct, array_like=True, gc=False):
 
 
 class PastEvents:
+    """Numbers all events. Below feature level 12 it also keeps them; later `Backlogs` does."""
+
     section = "past_events"
     record = EventColumns
 
@@ -293,15 +295,19 @@ class PastEvents:
             None,
         )
 
+    def take_all(self) -> list[PastEvent]:
+        """Remove all events and return them, the oldest first."""
+        events, self._bytes = [*self._all.values()], 0
+        self.by_name.clear()
+        self._all.clear()
+        return events
+
     def drop(self, name: str) -> None:
         while name in self.by_name:
             self._drop_first(name)
 
     def set_back(self, shift: Shift) -> None:
-        events, self._bytes = [*self._all.values()], 0
-        self.by_name.clear()
-        self._all.clear()
-        for event in events:
+        for event in self.take_all():
             expires_ms = shift.due(event.expires_ms, shift.from_ms)
             self._add(replace(event, expires_ms=expires_ms))
 

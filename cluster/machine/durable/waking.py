@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.steps import Steps
+from cluster.machine.durable import retention
+from cluster.machine.durable.backlogs import Backlogs
 from cluster.machine.durable.records import HEARD, Function, Record, Wait
 from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEvents
 from cluster.machine.effects import Effects
@@ -55,7 +57,9 @@ def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int
     past = PastEvent(
         event.name, events.next_number(), event.payload, state.next_job_id, event.expires_ms
     )
-    if ttl_ms:
+    if ttl_ms and state.level >= ISOLATION:
+        retention.keep(state, past)
+    elif ttl_ms:
         events.put(past)
         state.timers.expire_key(PREFIX + event.name, event.expires_ms)
     for count, row in enumerate(functions(state).waiting_for(event.name), 1):
@@ -75,8 +79,18 @@ def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int
     return told
 
 
+def next_event(state: State, row: Function, name: str) -> PastEvent | None:
+    """The first kept event of this name that the function is entitled to and has not received."""
+    number = (row.heard or {}).get(name, 0)
+    if state.level < ISOLATION:
+        return state.tables[PastEvents].after(name, number, row.job_id)
+    backlog = state.tables[Backlogs].by_name.get(name)
+    return None if backlog is None else backlog.after(number, row.job_id)
+
+
 def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
     row.heard = {**(row.heard or {}), event.name: event.number}
+    retention.note_read(state, row.job_id, event.name, event.number)
     name = next(name for name in wait.events if name == event.name)  # one text for both
     end_wait(state, row, wait, HEARD, event.payload, effects, name, event.number)
 

@@ -9,6 +9,8 @@ from cluster.machine import locks
 from cluster.machine.base.steps import Steps
 from cluster.machine.checkins import PREFIX as CHECKIN
 from cluster.machine.checkins import expected
+from cluster.machine.durable import retention
+from cluster.machine.durable.backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
 from cluster.machine.durable.waking import forget_event
 from cluster.machine.effects import Effects
@@ -74,6 +76,7 @@ EXPIRES: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
     AWAITED: expire_wait,
     CHECKIN: expected,
     PAST_EVENT: forget_event,
+    BACKLOG: retention.check,
     UNDO: _undo_expired,
 }
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
+from cluster.machine.durable import retention
 from cluster.machine.durable.waking import hear
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
-from cluster.machine.events import Event, SendEvent
-from cluster.machine.levels import HOLDS, RELAYS
-from cluster.machine.results import Delivered, Rejected, Result
+from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.jobs.keys.unique import REQUEST, KeyRecord
+from cluster.machine.levels import HOLDS, ISOLATION, RELAYS
+from cluster.machine.results import DONE, Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.workflows.ending import complete
 from cluster.machine.workflows.pausing import end_pause
@@ -21,14 +25,74 @@ from cluster.plan import key_bucket
 TOLD_AT_ONCE = 500
 LATE_MS = 3_000  # a timer that fires so late could not fire earlier, and no event could be sent
 LAST_CHANCE_MS = 60_000  # for an event after an outage
+# Before the idempotency key of an event. The key alone stands for the jobs of its rules. The keys
+# that users give are printable.
+RECEIPT = "\x1devent "
 
 
 @reduces(SendEvent)
 def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
-    events, name = state.tables.events, command.name
-    is_kept = command.ttl_ms or state.level < RELAYS
-    if is_kept and not events.has_room(name, len(command.payload)):
+    if command.ttl_ms or state.level < RELAYS:
+        refused = yield from _make_room(state, command.name, len(command.payload))
+        if refused is not None:
+            return refused
+    return (yield from _deliver(state, command, effects))
+
+
+@reduces(PublishEvent)
+def publish_event(state: State, command: PublishEvent, effects: Effects) -> Steps[Result]:
+    key = command.request_key
+    if key and (answered := answered_before(state, key, command.fingerprint)) is not None:
+        return answered
+    result = yield from (_deliver if command.job_ids else send_event)(state, command, effects)
+    if key and isinstance(result, Delivered):
+        expires_ms = max(state.now_ms + command.request_ttl_ms, 1)
+        state.tables.requests[RECEIPT + key] = KeyRecord(
+            command.fingerprint,
+            result.expires_ms,
+            result.count,
+            command.job_ids or None,
+            expires_ms,
+        )
+        state.timers.expire_key(REQUEST + RECEIPT + key, expires_ms)
+    return result
+
+
+def answered_before(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
+    """The answer that an event with this idempotency key got, or the refusal if the key came with
+    another request. In a receipt, `first` is when the event expires."""
+    requests = state.tables.requests
+    receipt = requests.get(RECEIPT + key)
+    if any(each and each.fingerprint != fingerprint for each in (receipt, requests.get(key))):
+        return Rejected.KEY_MISMATCH
+    if receipt is None:
+        return None
+    return DeliveredBefore(receipt.count, receipt.first, receipt.ids or [])
+
+
+@reduces(MakeRoomForEvent)
+def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Steps[Result]:
+    return (yield from _make_room(state, command.name, command.payload_bytes)) or DONE
+
+
+def has_room(state: State, name: str, payload_bytes: int) -> bool:
+    """Whether an event can be kept without dropping another one."""
+    return state.tables.events.has_room(state, name, payload_bytes) and (
+        state.level < ISOLATION or retention.has_room(state, name, payload_bytes)
+    )
+
+
+def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
+    fits = state.tables.events.has_room(state, name, payload_bytes)
+    if state.level < ISOLATION:
+        return None if fits else Rejected.FULL
+    if not fits and not _receivers(state, name)[1]:  # an event that a step consumes is not kept
         return Rejected.FULL
+    return (yield from retention.make_room(state, name, payload_bytes))
+
+
+def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
+    events, name = state.tables.events, command.name
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms)
     waiting, is_taken = _receivers(state, name)
     if is_taken:
@@ -44,7 +108,12 @@ def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Resu
             continue  # the step before it in this list was enough for its workflow
         complete(state, flow, place, command.payload)
         yield from advance(state, flow, effects, place)
-    heard = yield from hear(state, row, command.ttl_ms, effects)
+    kept = row
+    if is_taken and state.level >= ISOLATION and not retention.is_asked_for(state, name):
+        # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
+        # unless functions want them, too. They are still kept while there is room.
+        kept = replace(row, expires_ms=state.now_ms)
+    heard = yield from hear(state, kept, command.ttl_ms, effects)
     return Delivered(len(waiting) + heard, row.expires_ms)
 
 

@@ -91,6 +91,7 @@ async def test_an_event_that_cannot_be_kept_starts_nothing(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "EVENTS_MAX", 1)
+    monkeypatch.setattr(events, "EVENTS_SHARE", 1)
     await rule(api, "book", "*")
     assert len(await started(api, "a", 1)) == 1
     refused = await api("POST", "/v1/events/b", {})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.jobs.keys.lines import live_before
 from cluster.machine.jobs.keys.relays import COUNTED, Relays
 from cluster.machine.results import Rejected, Submitted
@@ -64,6 +64,8 @@ def remember_request(state: State, command: SubmitJobs, result: Submitted) -> No
     if _is_counted(state, command):
         state.tables[Relays].remember(command.request_key, result)
         return
+    if not (command.request_ttl_ms or command.groups) and state.level >= ISOLATION:
+        return  # Somebody only asked whether the key is known. A retry must find it unused.
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
     state.tables.requests[command.request_key] = KeyRecord(
         command.fingerprint, result.first, result.count, result.ids, expires_ms

@@ -106,6 +106,14 @@ class JobTable(Mapping[int, Job]):
     def all_rows(self) -> Iterator[Job]:
         return chain(self.rows.values(), self.apart.values())
 
+    def oldest_id(self) -> int | None:
+        """The lowest id of a live job."""
+        homes = (self.rows.by_number, self.apart.by_number)
+        lowest = [min(pages[min(pages)]) for pages in homes if pages]
+        if self.blocks:
+            lowest.append(next(self.blocks.peekitem(0)[1].ids()))
+        return min(lowest, default=None)
+
     def block_of(self, job_id: int) -> Block | None:
         """The block that the job is in."""
         at = self.blocks.bisect_right(job_id)

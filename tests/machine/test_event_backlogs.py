@@ -1,0 +1,291 @@
+"""An accepted event reaches the functions that are entitled to it, or its sender is refused."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from machine_replicas import book, dump
+
+from cluster.machine import commands as c
+from cluster.machine import events, invariants, snapshot
+from cluster.machine.access.keys import AddKey, Key, OpenAccess
+from cluster.machine.access.tenants import DropTenant
+from cluster.machine.durable import retention
+from cluster.machine.durable.backlogs import Backlogs
+from cluster.machine.durable.records import AdvanceFunctions, Await, Close, Wait
+from cluster.machine.events import PublishEvent, SendEvent
+from cluster.machine.levels import BILLS, ISOLATION
+from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.results import Delivered, DeliveredBefore, Rejected
+from cluster.machine.state import State
+
+DAY_MS = 86_400_000
+
+
+class Cluster:
+    """Has the tenants red and blue, and one worker that runs every function."""
+
+    def __init__(self, level: int = ISOLATION) -> None:
+        self.state, self.moves = State(), 0
+        self.tell(
+            c.RaiseLevel(level),
+            OpenAccess(Key("admin", b"a" * 32, "admin"), b"nodes"),
+            *(AddKey(Key(t, t.encode().ljust(32), "admin", tenant=t)) for t in ("red", "blue")),
+            c.RegisterWorker(WorkerSpec("w", 100, ("*",), ("work",))),
+        )
+        assert {*self.state.tables.keys.tenants} == {"red", "blue"}
+
+    def tell(self, *commands: Any, after_ms: int = 1) -> list[Any]:
+        batch = c.Batch(1, self.state.now_ms + after_ms, [*commands], self.state.setbacks)
+        results, _ = book(self.state, c.encode_batch(batch))
+        return results
+
+    def restart(self) -> None:
+        invariants.check(self.state)
+        self.state = snapshot.load([dump(self.state)])
+        invariants.check(self.state)
+
+    def function(self, queue: str = "default") -> int:
+        spec = JobSpec("work", queue, max_retries=0, timeout_ms=1_000 * DAY_MS)
+        job_id = self.state.next_job_id
+        self.tell(c.SubmitJobs([c.JobGroup(spec, [b"1"])]), c.AssignJobs(1, [job_id]))
+        return job_id
+
+    def send(self, name: str, number: int = 0, ttl_ms: int = DAY_MS, size: int = 0) -> Any:
+        return self.tell(PublishEvent(name, (b"%d" % number).ljust(size), ttl_ms))[0]
+
+    def ask(self, job_id: int, name: str) -> int | Rejected | None:
+        """The next event of this name for the function; None if there is none."""
+        self.moves += 2
+        who = job_id, self.state.tables.jobs[job_id].attempt
+        wait = Wait(self.moves, b'"w"', 0, (name,))
+        (result,) = self.tell(AdvanceFunctions(1, [Await(*who, self.moves, wait)]))
+        if result.codes[0]:
+            return Rejected(result.codes[0])
+        row = self.state.tables.functions.by_job[job_id]
+        if not row.waits:
+            return int(row.records[-1].value)
+        self.tell(AdvanceFunctions(1, [Close(*who, self.moves + 1, wait.number)]))
+        return None
+
+    def drain(self, job_id: int, name: str) -> list[Any]:
+        received = []
+        while (event := self.ask(job_id, name)) is not None:
+            assert not isinstance(event, Rejected), event
+            received.append(event)
+        return received
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+@pytest.fixture
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Room for about 40 events of 1,000 bytes, 20 of one name, and a share of 8."""
+    monkeypatch.setattr(retention, "BYTES_MAX", 50_000)
+    monkeypatch.setattr(retention, "NAME_BYTES_MAX", 25_000)
+    monkeypatch.setattr(retention, "BYTES_SHARE", 10_000)
+
+
+def test_a_function_gets_more_than_a_thousand_events_of_one_name(cluster: Cluster) -> None:
+    job = cluster.function()
+    cluster.tell(*(SendEvent("mail", b"%d" % n, DAY_MS) for n in range(1_100)))
+    cluster.restart()
+    assert cluster.drain(job, "mail") == [*range(1_100)]
+
+
+def test_a_short_ttl_does_not_take_earlier_events_with_it(cluster: Cluster) -> None:
+    job = cluster.function()
+    cluster.send("chat", 1, 7 * DAY_MS)
+    cluster.send("chat", 2, 1_000)
+    cluster.tell(after_ms=5_000)
+    assert cluster.drain(job, "chat") == [1, 2]
+
+
+def test_an_event_outlasts_its_ttl_while_an_older_job_lives(cluster: Cluster) -> None:
+    older = cluster.function()
+    cluster.send("paid", 7, 2_000)
+    younger = cluster.function()
+    for _ in range(14):
+        cluster.tell(after_ms=DAY_MS)
+        cluster.restart()
+    assert (cluster.ask(older, "paid"), cluster.ask(younger, "paid")) == (7, None)
+    cluster.tell(c.CompleteJobs(1, [older], [1]))
+    cluster.tell(after_ms=DAY_MS + 1_000)
+    assert not cluster.state.tables[Backlogs].by_name
+
+
+def test_a_job_that_has_not_started_is_entitled_too(cluster: Cluster) -> None:
+    cluster.tell(c.SubmitJobs([c.JobGroup(JobSpec("work"), [b"1"] * 100)]))
+    cluster.send("paid", 7, 1_000)
+    cluster.tell(after_ms=DAY_MS)
+    cluster.tell(c.AssignJobs(1, [50]))
+    assert cluster.ask(50, "paid") == 7
+
+
+@pytest.mark.usefixtures("small")
+def test_a_flood_of_one_tenant_takes_nothing_from_another(cluster: Cluster) -> None:
+    blue, red = cluster.function("blue.q"), cluster.function("red.q")
+    cluster.send("blue.paid", 1, 1_000)
+    cluster.tell(after_ms=5_000)
+    assert cluster.ask(red, "red.noise:0") is None
+    answers = [cluster.send(f"red.noise:{n % 5}", n, size=1_000) for n in range(100)]
+    assert answers[-1] is Rejected.BACKLOGS_FULL
+    for number in range(2, 9):
+        assert isinstance(cluster.send("blue.paid", number, size=1_000), Delivered)
+    assert cluster.drain(blue, "blue.paid") == [*range(1, 9)]
+
+
+def test_each_tenant_has_a_share_of_the_last_events(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(events, "EVENTS_MAX", 5)
+    monkeypatch.setattr(events, "EVENTS_SHARE", 2)
+    for prefix, accepted in (("red.", 5), ("blue.", 2), ("made.", 2), ("up.", 0), ("", 0)):
+        answers = [cluster.send(f"{prefix}e{n}") for n in range(6)]
+        assert answers[accepted:] == [Rejected.FULL] * (6 - accepted)
+        assert Rejected.FULL not in answers[:accepted]
+    assert isinstance(cluster.send("red.e0"), Delivered), "it replaces an event"
+    cluster.tell(DropTenant("red"))
+    assert b"red." not in dump(cluster.state)
+
+
+@pytest.mark.usefixtures("small")
+def test_the_sender_is_refused_while_a_reader_is_behind(cluster: Cluster) -> None:
+    job = cluster.function()
+    cluster.send("mail", 0, 1_000)
+    assert cluster.ask(job, "mail") == 0
+    answers = [cluster.send("mail", n, 1_000, size=1_000) for n in range(1, 30)]
+    accepted = answers.index(Rejected.BACKLOG_FULL)
+    cluster.tell(after_ms=30 * DAY_MS)
+    cluster.restart()
+    assert cluster.send("mail", size=1_000) is Rejected.BACKLOG_FULL, "the ttl does not matter"
+    assert cluster.drain(job, "mail") == [*range(1, accepted + 1)]
+    assert isinstance(cluster.send("mail", 99, size=1_000), Delivered)
+    assert cluster.drain(job, "mail") == [99]
+
+
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("names", [1, 10, 1_000])
+def test_a_sleeping_function_does_not_block_events_that_nobody_asks_for(
+    cluster: Cluster, names: int
+) -> None:
+    job = cluster.function()
+    cluster.send("paid:1", 1, 1_000)
+    cluster.send("paid:1", 2, 1_000)
+    for number in range(300):
+        ttl_ms = DAY_MS if names < 1_000 else 10_000
+        assert isinstance(cluster.send(f"click:{number % names}", 0, ttl_ms, 1_000), Delivered)
+        cluster.tell(after_ms=1_000)
+    assert cluster.state.tables[Backlogs].usage.total <= retention.BYTES_MAX
+    assert cluster.drain(job, "paid:1") == [1, 2]
+
+
+@pytest.mark.usefixtures("small")
+def test_a_sleeping_function_does_not_block_events_that_others_receive(cluster: Cluster) -> None:
+    cluster.function()
+    reader = cluster.function()
+    for number in range(200):
+        assert isinstance(cluster.send(f"chat:{number % 7}", number, size=1_000), Delivered)
+        assert cluster.ask(reader, f"chat:{number % 7}") == number
+
+
+@pytest.mark.usefixtures("small")
+def test_a_dead_letter_blocks_no_sender(cluster: Cluster) -> None:
+    job = cluster.function()
+    cluster.send("mail")
+    cluster.ask(job, "mail")
+    cluster.tell(c.FailJobs(1, [c.JobFailure(job, 1, "E", "", 0)]))
+    assert all(isinstance(cluster.send("mail", size=1_000), Delivered) for _ in range(50))
+
+
+@pytest.mark.usefixtures("small")
+def test_a_function_is_told_of_a_gap_until_it_is_retried(cluster: Cluster) -> None:
+    job = cluster.function()
+    for number in range(50):
+        assert isinstance(cluster.send("tick", number, size=1_000), Delivered)
+    later = cluster.function()
+    assert [cluster.ask(job, "tick") for _ in range(2)] == [Rejected.EVENTS_LOST] * 2
+    assert cluster.ask(later, "tick") is None
+    cluster.tell(c.FailJobs(1, [c.JobFailure(job, 1, "E", "", 0)]))
+    cluster.restart()
+    cluster.tell(c.RetryJobs([job]), c.AssignJobs(1, [job]))
+    assert cluster.drain(job, "tick") == [*range(30, 50)]
+
+
+def test_a_repeated_event_takes_effect_once_also_after_a_restart(cluster: Cluster) -> None:
+    job = cluster.function()
+    event = PublishEvent("paid", b"100", DAY_MS, "key", 1, 60_000, [7])
+    first, second = cluster.tell(event, event)
+    cluster.restart()
+    third, other = cluster.tell(event, PublishEvent("paid", b"5", DAY_MS, "key", 2, 60_000))
+    assert second == third == DeliveredBefore(first.count, first.expires_ms, [7])
+    assert other is Rejected.KEY_MISMATCH
+    assert cluster.drain(job, "paid") == [100]
+    cluster.tell(after_ms=62_000)
+    assert not cluster.state.tables.requests
+
+
+def test_events_from_before_the_upgrade_are_kept() -> None:
+    cluster = Cluster(BILLS)
+    job = cluster.function()
+    cluster.tell(*(SendEvent("mail", b"%d" % n, 5_000) for n in range(3)))
+    assert cluster.ask(job, "mail") == 0
+    cluster.tell(c.RaiseLevel(ISOLATION))
+    cluster.tell(after_ms=DAY_MS)
+    cluster.restart()
+    assert cluster.drain(job, "mail") == [1, 2]
+
+
+def test_a_large_backlog_is_stored_in_parts(cluster: Cluster) -> None:
+    job = cluster.function()
+    for number in range(100):
+        cluster.send("mail", number, size=65_000)
+    assert len([*cluster.state.tables[Backlogs].records()]) > 1
+    cluster.restart()
+    assert cluster.drain(job, "mail") == [*range(100)]
+
+
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("seed", range(4))
+def test_a_restarted_replica_decides_the_same_and_no_gap_is_silent(seed: int) -> None:
+    rng, steady, restarted = random.Random(seed), Cluster(), Cluster()
+    owed: dict[int, dict[str, list[int]]] = {}  # by job and name, the accepted events
+    overdue_at: dict[int, int] = {}
+
+    def both(verb: str, *arguments: Any, **options: Any) -> Any:
+        first, second = (getattr(c, verb)(*arguments, **options) for c in (steady, restarted))
+        assert first == second
+        return first
+
+    for number in range(1, 700):
+        name, roll = (
+            f"{rng.choice(('red.', ''))}{rng.choice('ab')}:{rng.randrange(3)}",
+            rng.random(),
+        )
+        if roll < 0.02 or not owed:
+            owed[both("function")] = {}
+        elif roll < 0.035:
+            both("tell", c.CompleteJobs(1, [job := rng.choice([*owed])], [1]))
+            del owed[job]
+        elif roll < 0.1:
+            both("tell", after_ms=rng.choice((900, 7_000, 100_000)))
+            restarted.restart()
+        elif roll < 0.4:
+            job = rng.choice([*owed])
+            event, waiting = both("ask", job, name), owed[job].setdefault(name, [])
+            while waiting and event is not Rejected.EVENTS_LOST:
+                if (expected := waiting.pop(0)) == event:
+                    break
+                assert overdue_at[expected] <= steady.state.now_ms, "skipped during its ttl"
+        else:
+            answer = both("send", name, number, rng.choice((1_000, 10 * DAY_MS)), 2_000)
+            if isinstance(answer, Delivered):
+                overdue_at[number] = answer.expires_ms
+                for names in owed.values():
+                    names.setdefault(name, []).append(number)
+    assert dump(steady.state) == dump(restarted.state)
