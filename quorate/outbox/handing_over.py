@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from datetime import datetime
@@ -73,7 +74,8 @@ def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outco
 def _forbids_queue(detail: str, row: Row) -> bool:
     """Whether the relay's API key is limited to other queues. Such a job is not refused, because
     another relay may have a key for its queue."""
-    return detail.startswith(f"this key is not for queue {route_of(row.job).queue!r}")
+    queue = re.escape(route_of(row.job).queue)  # the node may put the tenant's name before it
+    return re.match(rf"this key is not for queue .([^.]+\.)?{queue}., ", detail) is not None
 
 
 async def _submit(

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from consensus_helpers import until
 
-from quorate import Unavailable
+from quorate import Client, Scheduler, Unavailable
 from quorate.errors import error_from_problem
-from quorate.outbox import Relay, claims, lanes, relay
+from quorate.outbox import Relay, claims, connection, lanes, relay
 from quorate.outbox.claims import Claims, Outcome
 from quorate.outbox.databases import database_at
 from quorate.transport import Transport
@@ -301,3 +301,69 @@ async def test_rows_with_values_of_any_type_hold_up_nothing(served: Any) -> None
         await served.emptied(4)
     assert [status for status, _ in reasons(served)] == ["refused"] * 4
     assert await served.submitted() == [0, 1]
+
+
+async def keys_of_a_tenant(shop: Any, *queues: list[str], **quotas: int) -> list[str]:
+    """Turns access control on. The shop gets the tenant's admin key, and each list of queues gets a
+    key of its own."""
+    ask = shop.app.client.transport.json
+    first = await ask("POST", "/v1/access/init", {"grace_seconds": 0})
+    async with Client(shop.app.nodes, key=first["key"]) as admin:
+        ask = admin.transport.json
+        own = await ask("POST", "/v1/keys", {"name": "k", "role": "admin", "tenant": "red"})
+        if quotas:
+            await ask("PUT", "/v1/tenants/red", quotas)
+        fields = {"name": "k", "role": "submitter", "tenant": "red"}
+        made = [await ask("POST", "/v1/keys", {**fields, "queues": each}) for each in queues]
+    await shop.app.close()
+    shop.app = Scheduler(shop.app.nodes, key=own["key"])
+    return [each["key"] for each in made]
+
+
+async def test_a_backlog_larger_than_the_quota_of_a_tenant_is_submitted(served: Any) -> None:
+    served.write(range(25))
+    await keys_of_a_tenant(served, jobs=4)
+    async with relays(served):
+        await served.emptied(21)
+        async with emptying(served, "default"):
+            await served.emptied()
+    assert await served.arrived() == [*range(25)]
+
+
+async def test_relays_with_keys_for_different_queues_share_an_outbox(served: Any) -> None:
+    for number in range(20):
+        served.write(range(number, number + 1), queue=("default", "mail")[number % 2])
+    default, mail = await keys_of_a_tenant(served, ["default"], ["mail"])
+    async with Relay(served.address, served.app, key=default):
+        await served.emptied(10)
+        assert await served.submitted() == [*range(0, 20, 2)]
+        async with Relay(served.address, served.app, key=mail):
+            await served.emptied()
+    assert await served.submitted() == [*range(20)]
+
+
+@on_servers
+@pytest.mark.e2e
+async def test_a_batch_that_stays_locked_does_not_stop_its_relay(
+    any_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As when a frozen server process still holds the locks of the relay's previous connection."""
+    shop, hand_over = any_shop, relay.hand_over
+    monkeypatch.setattr(connection, "LOCK_SECONDS", 0.1)
+    monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
+    monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.02)
+    frozen = shop.connect()
+
+    async def lock_once(*arguments: Any) -> Outcome:
+        frozen.cursor().execute("SELECT id FROM quorate_outbox WHERE id = 1 FOR UPDATE")
+        monkeypatch.setattr(relay, "hand_over", hand_over)
+        return await hand_over(*arguments)
+
+    monkeypatch.setattr(relay, "hand_over", lock_once)
+    shop.write(range(5))
+    with closing(frozen):
+        async with relays(shop):
+            await shop.emptied(1)
+            frozen.rollback()
+            await shop.emptied()
+    assert await shop.submitted() == [*range(5)]
