@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import msgspec
 
+from .. import payloads
 from ..context import Context
 from ..durations import Duration
-from ..errors import TaskDefinitionError
+from ..errors import PayloadInvalid, TaskDefinitionError
 from ..requests import option_fields
 from ..wire.event_rules import RuleRequest
 from .keyed import is_computed
@@ -56,9 +57,10 @@ class Reaction(msgspec.Struct, frozen=True):
         if "key" in self.options:
             job["key"] = _pointer(self.options["key"])
         try:
-            said = msgspec.to_builtins({"event": self.event, "job": job, "when": when})
-            return msgspec.convert(said, RuleRequest)
-        except (msgspec.ValidationError, TypeError) as error:
+            # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
+            said = payloads.encode({"event": self.event, "job": job, "when": when})
+            return msgspec.json.decode(said, type=RuleRequest)
+        except (msgspec.ValidationError, PayloadInvalid) as error:
             raise TaskDefinitionError(f"{about}: {error}") from None
 
 

@@ -37,6 +37,7 @@ def started(args: Namespace) -> StartedRequest:
     if args.key is not None:
         said["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
     try:
-        return msgspec.convert(said, StartedRequest)
+        # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
+        return msgspec.json.decode(msgspec.json.encode(said), type=StartedRequest)
     except msgspec.ValidationError as error:
         raise UsageError(f"--job: {error}") from None

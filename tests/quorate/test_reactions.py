@@ -86,3 +86,30 @@ async def test_an_event_begins_a_workflow() -> None:
 def test_it_stands_above_the_task() -> None:
     with pytest.raises(TaskDefinitionError, match="put @app"):
         Scheduler().on("paid")(print)
+
+
+async def test_follow_up_jobs_of_rules_and_hooks_take_payloads(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    app = Scheduler()
+
+    @app.task()
+    async def warn(team: str) -> None: ...
+
+    @app.on("paid")
+    @app.task(on_failure=warn.job("billing"))
+    async def book(event: str, body: Any) -> None: ...
+
+    job = '{"on_failure": {"name": "warn", "payload": {"team": "billing"}}}'
+    words = ["hooks", "set", "h", "github", "book", "--secret", "x" * 8, "--job", job]
+    async with local_node() as url:
+        app.use_nodes(url)
+        await app.sync_schedules()
+        options = ["--headers", "--deduplicate-by", "body", "--nodes", url]
+        await asyncio.to_thread(main, [*words, *options])
+        assert capsys.readouterr().err == ""
+        rule, hook = await app.client.rules.get("book"), await app.client.hooks.get("h")
+        await app.client.close()
+    assert (hook.headers, hook.deduplicate_by) == (True, "body")
+    for view in (rule, hook):
+        assert view.job["on_failure"]["payload"] == {"team": "billing"}
