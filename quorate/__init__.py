@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from .handle import Handle
     from .requests import JobRequest, Retry
     from .resources.pieces import Gap, Restart, Stream
+    from .secret import Secret
     from .sync import SyncClient, SyncHandle
     from .tasks import Task
     from .views import (
@@ -86,6 +87,7 @@ _HOME = {
     "Gap": "resources.pieces",
     "Restart": "resources.pieces",
     "Stream": "resources.pieces",
+    "Secret": "secret",
     "SyncClient": "sync",
     "SyncContext": "durable.sync_context",
     "SyncHandle": "sync",
@@ -155,6 +157,7 @@ __all__ = [
     "RetryLater",
     "ScheduleView",
     "Scheduler",
+    "Secret",
     "StaleAttempt",
     "Stream",
     "SyncClient",

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
-from . import payloads
+from . import payloads, secret
 from .errors import NotFound, PayloadTooLarge
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs
 from .requests import JobRequest
@@ -189,4 +189,6 @@ def _is_large(request: JobRequest) -> bool:
 
 
 def _can_go(text: bytes) -> bool:
-    return _REFERENCE.search(text) is None and not named_in(text)
+    return (
+        _REFERENCE.search(text) is None and not named_in(text) and secret.MARKER_BYTES not in text
+    )

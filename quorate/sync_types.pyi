@@ -224,8 +224,11 @@ class SyncSecrets:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[SecretView]:
         """All of them, by name."""
         ...
-    def set(self, name: str, value: str) -> SecretView:
-        """Stores a secret, or another value for it, which jobs get that start from then on."""
+    def set(self, name: str, value: str, *, tasks: Iterable[str] | None=None) -> SecretView:
+        """Stores a secret or replaces its value. Jobs that start afterwards get the new value. `tasks` binds the secret as `bind` does; without `tasks` an existing binding stays."""
+        ...
+    def bind(self, name: str, tasks: Iterable[str]) -> SecretView:
+        """Allows only the tasks with these names to use the secret. ["*"] allows every task."""
         ...
 
 class SyncTemplates:

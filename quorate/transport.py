@@ -22,7 +22,7 @@ from .wire import late_certificates  # noqa: F401
 import aiohttp
 import msgspec
 
-from . import payloads
+from . import payloads, secret
 from .connection.addresses import Addresses, is_url
 from .connection.credentials import Credentials
 from .connection.line import Line, once
@@ -40,6 +40,7 @@ from .errors import (
     error_from_problem,
 )
 from .texts.masking import masked
+from .wire.parsing import markers
 from .wire.parsing.retry_after import retry_after_seconds
 from .wire.parsing.variables import bare
 
@@ -229,7 +230,7 @@ class Transport:
         request, and come on top. The first try has ten, however short `retry_seconds` is.
         `waited_seconds` of them have passed already.
         """
-        head = {"Content-Type": "application/json"} if body is not None else {}
+        body, head = (None, {}) if body is None else _with_head(body)
         if method == "POST":
             # One per request, the same for every try.
             head["Idempotency-Key"] = os.urandom(16).hex()
@@ -393,6 +394,14 @@ def _held_seconds(failure: _Failure, took_seconds: float, timeout: aiohttp.Clien
     has_arrived = failure.applied or failure.error.status
     is_in_time = took_seconds < (timeout.total or 0) - TIMER_SLACK_SECONDS
     return took_seconds if has_arrived and is_in_time else 0.0
+
+
+def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
+    """The body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
+    head = {"Content-Type": "application/json"}
+    if body.find(secret.MARKER_BYTES) < 0:
+        return body, head
+    return secret.resolved(body), {**head, markers.HEADER: markers.VERBATIM}
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from cluster.api.http.codec import BodyDecoder, encode_json
 from cluster.api.http.consistency import of_leader
 from cluster.api.http.idempotency import Answers
 from cluster.api.http.queries import check_places, decode_query
+from cluster.api.http.secret_markers import needs_resolving, resolved_body
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 B = TypeVar("B")
@@ -186,6 +187,12 @@ class Endpoint:
     problems: tuple[str, ...] = ()  # codes worth documenting
     compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
     on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Told of each error.
+
+    @property
+    def keeps_body(self) -> bool:
+        """Whether references to secrets in the body are left as they are. A route that needs no key
+        takes only data, which may be signed. Workers resolve the references in steps themselves."""
+        return self.need.is_open or self.path == "/v1/steps"
 
     @property
     def by_leader(self) -> bool:
@@ -347,6 +354,8 @@ class Served:
         raw, body = b"", None
         if decoder is not None or not endpoint.decodes:
             raw = await self._read(request)
+            if needs_resolving(request, raw) and not endpoint.keeps_body:
+                raw = await resolved_body(request, raw)
         if decoder is not None:
             kind = request.headers.get("Content-Type")
             body = await decoder.read(raw, kind, self._services.clock)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from .. import payloads
+from .. import payloads, secret
 from ..durations import Duration
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..requests import option_fields
@@ -77,7 +77,8 @@ class DeclaredTemplate:
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
                 kind = "schedule"
-            setattr(said, kind, msgspec.json.decode(payloads.encode(self._definition(kind))))
+            text = secret.resolved(payloads.encode(self._definition(kind)))
+            setattr(said, kind, msgspec.json.decode(text))
             if broken := said.RULES.broken(said):
                 raise ValueError(": ".join(filter(None, broken)))
             return content_of(said)
@@ -158,7 +159,7 @@ def _default(name: str, value: Any) -> Any:
             f"the default of {name} is of today, so each day would make a version: write None, and "
             "take the day in the function"
         )
-    return msgspec.json.decode(payloads.encode(_steady(value)))
+    return msgspec.json.decode(secret.resolved_payload(payloads.encode(_steady(value))))
 
 
 def _fields_of(hint: Any) -> dict[str, Any]:

@@ -96,7 +96,7 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "rehearse": Command("does this release go on as the cluster's does?", "rehearsal"),
     "drill": Noun("rehearse a failure on the running cluster, with a verdict", "drill"),
     "access": Noun("who may do what: keys, their roles, their end", "access.verbs"),
-    "secrets": Noun("values that payloads refer to as secret://name", "access.secrets"),
+    "secrets": Noun("passwords and API keys that only workers can read", "access.secrets"),
     "alerts": Noun("tell people when jobs fail, wait, or stay away", "alerts"),
     "channels": Noun("ways to tell people of alerts", "alerts", "add_channels"),
     "audit": Noun("who changed what, where keys are asked for", "access.audit"),

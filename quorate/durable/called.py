@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw
 
-from .. import payloads
+from .. import payloads, secret
 from ..errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from ..large_outputs import MARK, LargeOutputs
 from ..requests import JobRequest, job_request, texts_of
@@ -93,7 +93,7 @@ async def _text_of(asked: Called) -> Raw:
     text = b'{"job":%b' % texts_of([request])[0]
     if asked.undo is not None:
         text += b',"undo":%b' % asked.undo.to_json()
-    return Raw(text + b"}")
+    return Raw(secret.resolved(text + b"}"))
 
 
 def _error_of(outcome: Outcome) -> QuorateError:

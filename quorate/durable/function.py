@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from .. import payloads
+from .. import payloads, secret
 from ..durations import Duration, to_seconds
 from ..wire.durable import MoveAnswer, StepView
 from ..wire.parsing.payload import given
@@ -188,7 +188,7 @@ class Function:
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """The attempt is over: see `BeginAgain`."""
-        value = Raw(given(payloads.encode(payload)))
+        value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
         return await self.store.say(Said("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:

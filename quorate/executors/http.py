@@ -5,6 +5,7 @@ Carries the fence of the attempt in headers, so that a receiver can refuse repet
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from hashlib import blake2b
@@ -18,9 +19,10 @@ from ..payloads import FilledPayload
 from ..texts import safe
 from ..texts.masking import masked
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
+from ..wire.parsing import references
 from ..wire.parsing.nesting import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.secret_addresses import OWN_REFERENCE, filled_url
+from ..wire.parsing.secret_addresses import filled_url
 from .base import Executor, Tools, read_payload
 
 BODY_BYTES_MAX = 60 * 1024  # of the answer, as JSON in the output; the cluster takes 64 KiB
@@ -139,16 +141,21 @@ class Http(Executor):
 
 
 class _Address(msgspec.Struct):
-    url: str
+    url: msgspec.Raw
 
 
 def _address(payload: FilledPayload, filled: str) -> str:
     """With each secret in its place, whatever characters it has."""
-    url = msgspec.json.decode(payload.stored, type=_Address).url
-    names = set(OWN_REFERENCE.findall(url))
-    if not names or not names <= payload.by_name.keys():
+    if not payload.by_name:
         return filled
-    return filled_url(url, payload.by_name.__getitem__, OWN_REFERENCE)
+    stored = bytes(msgspec.json.decode(payload.stored, type=_Address).url)
+    # Decoding makes quoted text look like a reference, so the references are labelled first.
+    label = os.urandom(8).hex()
+    labelled = references.filled(stored, {n: f"{label}<{n}>".encode() for n in payload.by_name})
+    if labelled == stored:
+        return filled
+    pattern = re.compile(f"{label}<({references.NAME})>")
+    return filled_url(msgspec.json.decode(labelled, type=str), payload.by_name.__getitem__, pattern)
 
 
 def _sent(headers: dict[str, str]) -> dict[str, str]:

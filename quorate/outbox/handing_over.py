@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from .. import secret
 from ..batching import SLOWEST_BYTES_PER_SECOND
 from ..errors import Conflict, PayloadTooLarge, QuorateError, ValidationError, error_from_problem
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Transport
@@ -86,7 +87,7 @@ async def _submit(
     response = await transport.request(
         "POST",
         "/v1/jobs/batch",
-        body,
+        secret.adopted(body),
         headers={"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]},
         answer_seconds=ATTEMPT_TIMEOUT_SECONDS + len(body) / SLOWEST_BYTES_PER_SECOND,
     )

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from .. import secret
 from ..application.definitions import judged
 from ..errors import ValidationError
 from ..handle import Handle
@@ -36,7 +37,7 @@ def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHan
 
 def _checked(requests: Sequence[JobRequest]) -> Sequence[bytes]:
     """Their texts. What the cluster refuses later, nobody hears who could mend it."""
-    texts = texts_of(requests)
+    texts = [*map(secret.resolved, texts_of(requests))]
     for request, text in zip(requests, texts, strict=True):
         try:
             judged(_decode, text)

@@ -1,31 +1,55 @@
-"""Secrets: values that jobs refer to as `secret://name`."""
+"""Secrets: values that jobs refer to by name."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, Request, Time
 from .jobs import AttemptNumber
-from .parsing.references import SECRET_BYTES_MAX, SECRET_CHARACTERS_MIN
+from .parsing.references import BOUND_TASKS_MAX, SECRET_BYTES_MAX, SECRET_CHARACTERS_MIN
+
+ALL_TASKS = "*"
 
 
 class SecretRequest(Request):
-    value: Annotated[
-        str,
-        Meta(
-            description="8 characters to 16 KiB; what is shorter could not be masked.",
-            extra_json_schema={"minLength": SECRET_CHARACTERS_MIN, "maxLength": SECRET_BYTES_MAX},
-        ),
-    ]
+    """A field that is left out keeps its stored value. A new secret needs `value`."""
+
+    value: (
+        Annotated[
+            str,
+            Meta(
+                description="8 characters to 16 KiB; what is shorter could not be masked.",
+                extra_json_schema={
+                    "minLength": SECRET_CHARACTERS_MIN,
+                    "maxLength": SECRET_BYTES_MAX,
+                },
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+    tasks: (
+        Annotated[
+            list[Annotated[str, Meta(min_length=1, max_length=200)]],
+            Meta(
+                max_length=BOUND_TASKS_MAX,
+                description='The tasks that may use the secret: ["*"] is every task, [] is none.',
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class SecretView(Answer):
-    """Nobody can read the value again; workers get it with a job."""
+    """Nobody can read the value again; workers get it with a job. `tasks` are the tasks that may
+    use the secret, ["*"] if it is not bound. `warning` is set while text in the payload of any task
+    can read the secret."""
 
     name: str
     changed_at: Time | None = None
+    tasks: list[str] = field(default_factory=lambda: [ALL_TASKS])
+    warning: str | None = None
 
 
 class JobSecretsRequest(Request):
@@ -33,7 +57,7 @@ class JobSecretsRequest(Request):
 
 
 class JobSecretsAnswer(Answer):
-    """The value of each secret that the payload refers to. Empty where the cluster has no
-    encryption key: then `secret://` is a text like any other."""
+    """The value of each secret that the payload refers to. A `secret://name` that is not listed
+    here is ordinary text."""
 
     values: dict[str, str] = {}

@@ -10,16 +10,19 @@ from ..payloads import FilledPayload
 from ..texts.masking import Mask
 from ..transport import Transport
 from ..views import read
+from ..wire.parsing import markers
 from ..wire.parsing.references import filled, named_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest
 from .frames import Key
 
 ASK_SECONDS = 20.0
 AGAIN_SECONDS = 5.0
+# Tells the node that this worker's `http` task does not expand quoted text in a URL.
+KNOWS_SPELLINGS = {markers.HEADER: markers.VERBATIM}
 
 
 class SecretMissing(NonRetryable):
-    """The payload refers to a secret that the cluster does not have."""
+    """The payload refers to a secret that the cluster does not have, or not for this task."""
 
     code = "secret_missing"
 
@@ -38,8 +41,9 @@ class SecretReader:
             return payload
         job_id, attempt = key
         body = msgspec.json.encode(JobSecretsRequest(attempt))
+        path = f"/v1/jobs/{job_id}/secrets"
         try:
-            answer = await self.transport.request("POST", f"/v1/jobs/{job_id}/secrets", body)
+            answer = await self.transport.request("POST", path, body, headers=KNOWS_SPELLINGS)
         except NotFound as error:
             if error.code == "unknown_secret":
                 raise SecretMissing(error.message) from None

@@ -32,7 +32,7 @@ from cluster.machine import levels
 from cluster.machine.access import keys as access
 from cluster.machine.access.keys import Key, Role
 from cluster.machine.access.payload_keys import SetPayloadKey
-from cluster.machine.access.secrets import SetSecret
+from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
@@ -304,6 +304,9 @@ def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
             return access.EndGrace()
         case 1:
             return SetQuotas(Tenant(("red", "blue")[m.a % 2], m.c % 3))
+        case 2 if m.a % 5 > 2:
+            tasks = (None, (), ("charge",))[m.a % 3]
+            return BindSecret(("stripe", "red.stripe")[m.a % 2], tasks, b"box" * (m.c % 3))
         case 2:
             return SetSecret(("stripe", "red.stripe")[m.a % 2], b"box" * (m.c % 3))
         case 4:

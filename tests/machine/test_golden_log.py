@@ -20,7 +20,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.access import keys
 from cluster.machine.access.keys import Key
 from cluster.machine.access.payload_keys import SetPayloadKey
-from cluster.machine.access.secrets import SetSecret
+from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
@@ -166,6 +166,7 @@ SAMPLES: list[Command] = [
     keys.EndGrace(),
     SetQuotas(Tenant("red", 1, 2, 3, 4)),
     SetSecret("red.stripe", b"box"),
+    BindSecret("red.stripe", ("charge",), b"box"),
     SetPayloadKey("red", b"box", False, b"old"),
     DropTenant("red"),
     SetSignOn(

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from quorate.wire.parsing.payload import ABSENT, NULL
+from quorate.wire.parsing.references import quoted
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -83,7 +84,7 @@ class Envelopes:
 
     def text(self, text: str) -> str:
         """Encrypt a text for people, which may become part of a longer one."""
-        return self._box(TEXT, _encode(text)[1:-1]).decode() if text else text
+        return self._box(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
 
     def _box(self, kind: bytes, text: bytes) -> bytes:
         nonce = token_bytes(NONCE_BYTES)

@@ -40,6 +40,7 @@ from cluster.machine.rules import Rule
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_gone_through
+from quorate.wire.parsing.references import quoted
 from quorate.wire.parsing.searching import any_has
 
 if TYPE_CHECKING:
@@ -295,6 +296,7 @@ class Sealer:
     ) -> bytes | None:
         if envelopes is None or output is None:
             return output and literal(output)
+        output = quoted(output)  # the machine cannot quote what it passes on encrypted
         return (
             envelopes.items(output)
             if is_gone_through(self._raft.state, job_id)

@@ -1,20 +1,26 @@
-"""/v1/secrets: values that jobs refer to as `secret://name`, and that only their workers get."""
+"""/v1/secrets: values that jobs refer to by name, and that only their workers get.
+
+A worker asks for the secrets of a job when the job starts, and `granted_names` decides which it
+gets. `quorate.wire.parsing.references` explains how a payload tells references from users' text.
+"""
 
 from __future__ import annotations
 
 import re
 from ipaddress import ip_address
 
+import msgspec
 from aiohttp import web
+from msgspec import UNSET, Raw, Struct
 
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.rights import ADMIN_TENANT, FINISH
 from cluster.api.access.tenants import own, shown
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.origins import scheme_of
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.lookup import parse_job_id
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import in_slices
@@ -23,12 +29,36 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.encryption import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.secrets import Secret, SecretName, SetSecret
+from cluster.machine.access.secrets import (
+    BindSecret,
+    Secret,
+    SecretName,
+    Secrets,
+    SetSecret,
+    tasks_of,
+)
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.jobs import lifecycle
+from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected
+from cluster.machine.state import State
 from quorate.wire.base import Items
-from quorate.wire.parsing.references import SECRET_BYTES_MAX, SECRET_CHARACTERS_MIN, named_in
-from quorate.wire.secrets import JobSecretsAnswer, JobSecretsRequest, SecretRequest, SecretView
+from quorate.wire.parsing import markers
+from quorate.wire.parsing.references import (
+    SECRET_BYTES_MAX,
+    SECRET_CHARACTERS_MIN,
+    explicit_in,
+    filled,
+    mentioned_in,
+    named_in,
+)
+from quorate.wire.secrets import (
+    ALL_TASKS,
+    JobSecretsAnswer,
+    JobSecretsRequest,
+    SecretRequest,
+    SecretView,
+)
 
 ENCRYPTION: web.AppKey[Encryption] = web.AppKey("encryption", Encryption)
 TENANT = re.compile(r"([a-z0-9][a-z0-9_-]{0,39})\..")
@@ -36,8 +66,33 @@ TENANT = re.compile(r"([a-z0-9][a-z0-9_-]{0,39})\..")
 routes = Routes("access", {"name": SecretName})
 
 
-def _answer(row: Secret) -> SecretView:
-    return SecretView(shown(row.name), time_field(row.changed_ms))
+def _answer(services: Services, row: Secret) -> SecretView:
+    name, tasks = shown(row.name), tasks_of(services.raft.state, row.name)
+    if tasks is not None:
+        return SecretView(name, time_field(row.changed_ms), list(tasks))
+    warning = _warning(name) if _expands_text(services) else None
+    return SecretView(name, time_field(row.changed_ms), [ALL_TASKS], warning)
+
+
+def _bound(tasks: list[str]) -> tuple[str, ...] | None:
+    """The tasks as the machine stores them. Raises ProblemError."""
+    if tasks == [ALL_TASKS]:
+        return None
+    for place, task in enumerate(tasks):
+        if ALL_TASKS in check_label(task, f"/tasks/{place}"):
+            told = "patterns are not supported: name each task, or give * alone for every task"
+            raise refuse(f"/tasks/{place}", told)
+    return tuple(sorted(set(tasks)))
+
+
+def _sealed(request: web.Request, name: str, value: str) -> bytes:
+    _require_private(request)
+    if len(value) < SECRET_CHARACTERS_MIN or len(value.encode()) > SECRET_BYTES_MAX:
+        raise refuse("/value", "a secret has 8 characters at least, and 16 KiB at most")
+    try:
+        return request.app[ENCRYPTION].seal(value.encode(), f"secret {name}")
+    except CannotEncrypt as error:
+        raise ProblemError("encryption_unavailable", str(error)) from None
 
 
 def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
@@ -67,32 +122,33 @@ def _require_private(request: web.Request) -> None:
 async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
     prefix = WHO.get().prefix
     rows = list(access_views.secrets(call.services.raft.state).rows())
-    answers = (_answer(row) for row in rows if row.name.startswith(prefix))
+    answers = (_answer(call.services, row) for row in rows if row.name.startswith(prefix))
     return Items[SecretView](await in_slices(call.services, answers))
 
 
 @routes.add(
     "PUT",
     "/v1/secrets/{name}",
-    "Store a secret, or another value for it",
+    "Store a secret, another value for it, or the tasks that may use it",
     need=ADMIN_TENANT,
-    problems=("encryption_unavailable", "https_required", "feature_level"),
+    problems=("encryption_unavailable", "https_required", "feature_level", "unknown_secret"),
 )
 async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
-    """Jobs that start from then on get the new value."""
-    _require_private(call.request)
-    name, value = _name(call), call.body.value.encode()
-    if len(call.body.value) < SECRET_CHARACTERS_MIN or len(value) > SECRET_BYTES_MAX:
-        raise refuse("/value", "a secret has 8 characters at least, and 16 KiB at most")
-    try:
-        box = call.request.app[ENCRYPTION].seal(value, f"secret {name}")
-    except CannotEncrypt as error:
-        raise ProblemError("encryption_unavailable", str(error)) from None
-    await propose(call.services, SetSecret(name, box))
+    """Jobs that start afterwards get the new value. A request without `tasks` keeps the binding."""
+    name, value, tasks = _name(call), call.body.value, call.body.tasks
+    box = b"" if value is UNSET else _sealed(call.request, name, value)
+    if tasks is not UNSET:
+        level = call.services.raft.feature_level
+        require_level(level, ISOLATION, "binding a secret to tasks needs")
+        await propose(call.services, BindSecret(name, _bound(tasks), box))
+    elif box:
+        await propose(call.services, SetSecret(name, box))
+    else:
+        raise refuse("/value", "give the secret's `value`, its `tasks`, or both")
     row = access_views.secrets(call.services.raft.state).find(name)
     if row is None:
         raise refusal(Rejected.UNKNOWN_SECRET)  # somebody has deleted it since
-    return _answer(row)
+    return _answer(call.services, row)
 
 
 @routes.add(
@@ -111,7 +167,13 @@ async def delete_secret(call: Call[None, Query]) -> None:
     "/v1/jobs/{job_id}/secrets",
     "Get the secrets that the payload of a running job refers to",
     need=FINISH,
-    problems=("unknown_secret", "stale_attempt", "encryption_unavailable", "https_required"),
+    problems=(
+        "unknown_secret",
+        "stale_attempt",
+        "encryption_unavailable",
+        "https_required",
+        "conflict",
+    ),
 )
 async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     """For the worker that runs it, which keeps the values out of all that it reports."""
@@ -121,13 +183,98 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
         raise refusal(Rejected.UNKNOWN_JOB)
     if view.state != lifecycle.RUNNING or view.attempt != call.body.attempt:
         raise refusal(Rejected.STALE_ATTEMPT)
-    named = sorted(named_in(plain(call.services, view.payload)))
-    if not encryption.is_on or not named:
+    payload, prefix = plain(call.services, view.payload), _prefix_for(view.spec.queue)
+    granted = granted_names(call.services, view.spec, payload)
+    if refused := explicit_in(payload) - granted:
+        raise ProblemError(
+            "unknown_secret",
+            f"the secret {min(refused)!r} is bound to other tasks than {view.spec.name!r}: add the "
+            f"task with `quorate secrets bind {min(refused)} --for ...`, and run the job again",
+        )
+    if not granted:
         return JobSecretsAnswer({})
     _require_private(call.request)
-    prefix = _prefix_for(view.spec.queue)
+    if view.spec.name == "http" and markers.HEADER not in call.request.headers:
+        _require_safe_url(payload, granted)
     return JobSecretsAnswer(
-        {name: _value(call.services, encryption, prefix + name) for name in named}
+        {name: _value(call.services, encryption, prefix + name) for name in sorted(granted)}
+    )
+
+
+def granted_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
+    """The names in the payload that are expanded for a job of this task. The job fails if one of
+    them is not the name of a secret."""
+    state, prefix = services.raft.state, _prefix_for(spec.queue)
+    names = explicit_in(payload)
+    if not names and _expands_text(services):
+        names = named_in(payload)
+        unknown = {
+            name for name in names if access_views.secrets(state).find(prefix + name) is None
+        }
+        if unknown and _is_shut_out(state, prefix, spec.name):
+            names -= unknown
+    return {name for name in names if _may_use(state, prefix + name, spec.name)}
+
+
+def _expands_text(services: Services) -> bool:
+    settings = services.settings
+    return settings.secrets_in_text and Encryption.of(settings).is_on
+
+
+def _may_use(state: State, name: str, task: str) -> bool:
+    tasks = tasks_of(state, name)
+    return tasks is None or task in tasks
+
+
+def _is_shut_out(state: State, prefix: str, task: str) -> bool:
+    """Whether the tenant has secrets and has bound all of them to other tasks. An unknown name in
+    such a task's text is no misspelled reference, so it must not fail the job."""
+    table = access_views.secrets(state)
+    rows = table.page(prefix, "", len(table.by_name))
+    names = [row.name for row in rows if prefix or "." not in row.name]
+    return bool(names) and not any(_may_use(state, name, task) for name in names)
+
+
+class _Address(Struct):
+    url: Raw = Raw(b"")
+
+
+def _require_safe_url(payload: bytes, granted: set[str]) -> None:
+    """The `http` task of older workers decodes the URL before it searches for references. It would
+    expand quoted text there if the payload also has a real reference to the same secret."""
+    try:
+        url = bytes(msgspec.json.decode(payload, type=_Address).url)
+    except msgspec.DecodeError:
+        return
+    if names := mentioned_in(filled(url, dict.fromkeys(granted, b""))) & granted:
+        raise ProblemError(
+            "conflict",
+            f"the URL contains the text secret://{min(names)} as data, and this worker's release "
+            "would put the secret there: upgrade the worker, and run the job again",
+        )
+
+
+def secret_warnings(services: Services) -> list[str]:
+    """Names the secrets that text in any payload can read, as far as the caller may know them."""
+    state, who = services.raft.state, WHO.get()
+    if not _expands_text(services):
+        return []
+    names = [
+        shown(row.name)
+        for row in access_views.secrets(state).page(who.prefix, "", Secrets.rows_max)
+        if tasks_of(state, row.name) is None
+    ]
+    if not names:
+        return []
+    return [_warning(names[0] if len(names) == 1 and who.may(ADMIN_TENANT) else "", len(names))]
+
+
+def _warning(name: str, count: int = 1) -> str:
+    what = f"the secret {name}" if name else f"{count} secret{'s' if count > 1 else ''}"
+    return (
+        f"Any task can read {what} if its payload contains the text secret://NAME, even if one of "
+        f"your users wrote that text. Run `quorate secrets bind {name or 'NAME'} --for TASK,...`, "
+        "or use explicit references and set secrets_in_text = false on all nodes."
     )
 
 

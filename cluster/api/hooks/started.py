@@ -26,6 +26,7 @@ from cluster.machine.workflows.conditions import value_at
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
+from quorate.wire.parsing.references import quoted
 from quorate.wire.started import StartedRequest
 
 FIELDS = StartedRequest.__struct_fields__
@@ -82,7 +83,7 @@ def request_of(
     payload = {"event": event, "body": body}
     if headers is not None:
         payload["headers"] = headers
-    request = _request(job, encode_json(payload))
+    request = _request(job, quoted(encode_json(payload)))
     request.tags = [*(request.tags or ()), tag]
     if job.key is not None:
         known = lenient_json(bytes(body)) if isinstance(body, Raw) else body

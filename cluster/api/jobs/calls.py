@@ -17,6 +17,7 @@ from cluster.api.access.queues import apart
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.function_data import with_data_quoted
 from cluster.api.jobs.intake import callback_of, group_alone
 from cluster.api.jobs.links import LOOKS_MAX, with_known_jobs
 from cluster.api.jobs.lookup import find_job, parse_job_id
@@ -119,6 +120,7 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
         if caller is None:
             return refused(Rejected.STALE_ATTEMPT)
         try:
+            move = await with_data_quoted(services, caller, move)
             command, quotas = await call_of(services, caller.kind.spec.queue, move)
             command = replace(command, end=await _end_of_holder(services, command))
             async with services.under_way.booked(quotas):

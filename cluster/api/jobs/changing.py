@@ -101,7 +101,7 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     services, said, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
     expected = _version_asked(call.request)
     old = await find_job(services, job_id)  # nobody changes what is not for them
-    changes = retry_command(services, [], said).changes
+    changes = retry_command(services, [], said, old).changes
     wanted = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
     admit(services, wanted)
     times = JobRequest(delay_seconds=said.delay_seconds, run_at=said.run_at)

@@ -29,6 +29,7 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.results import Rejected, Submitted
 from cluster.settings import Settings
+from quorate.wire.parsing.references import EXPLICIT
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
@@ -52,6 +53,8 @@ def read_few(head: Head, body: bytes, now_ms: int, settings: Settings) -> FewJob
     """None when the body is too long, or a job is bad, linked to others, or has a unique key or
     keys: the ordinary server sees to these. Raises ProblemError for the same reason."""
     if len(body) > settings.request_max_bytes:
+        return None
+    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_markers`
         return None
     read = _lone if head.path == LONE else _batch
     groups, said = read(body, now_ms, settings)

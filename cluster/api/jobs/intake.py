@@ -48,6 +48,7 @@ from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequ
 from quorate.wire.parsing.nesting import NESTED_MAX, SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.origins import with_origin
 from quorate.wire.parsing.payload import ABSENT, NULL, given
+from quorate.wire.parsing.references import respelled
 from quorate.wire.schedules import ScheduleRequest
 
 # What helps against a payload that is too large. Clients store those of jobs and workflows alone.
@@ -261,7 +262,7 @@ def opening_of(payload: bytes) -> bytes:
         ) from None
     if "job" in fields:
         raise refuse("/payload/job", "this field will tell of the other job: use another name")
-    return encode_json(fields)[:-1] + (b"," if fields else b"")
+    return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 
 
 def group_alone(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:

@@ -74,6 +74,7 @@ from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, RepeatRequest
+from quorate.wire.parsing.references import has_text_reference, respelled
 from quorate.wire.schedules import ScheduleView
 
 routes = Routes("jobs")
@@ -294,8 +295,16 @@ async def retry_job(call: Call[RepeatRequest, Query]) -> web.Response:
     return respond(await answer_of(call.services, job_id), headers=undo.headers)
 
 
-def retry_command(services: Services, job_ids: list[int], changes: JobChangesRequest) -> RetryJobs:
-    """Raises ProblemError when a change is not possible."""
+def retry_command(
+    services: Services, job_ids: list[int], changes: JobChangesRequest, old: JobView | None = None
+) -> RetryJobs:
+    """`old` is the job that the changes apply to, if `job_ids` does not name it. Raises
+    ProblemError when a change is not possible."""
+    payload = None if changes.payload is UNSET else payload_of(changes.payload, services.settings)
+    if payload is not None and has_text_reference(payload):
+        old = views.job(services.raft.state, job_ids[0]) if job_ids else old
+        if old is not None:
+            payload = respelled(payload, plain(services, old.payload))
     if changes.queue is not None:
         require_queue(own(changes.queue))
     delay_s = changes.delay_seconds
@@ -306,7 +315,7 @@ def retry_command(services: Services, job_ids: list[int], changes: JobChangesReq
         job_ids,
         run_at_ms,
         JobChanges(
-            None if changes.payload is UNSET else payload_of(changes.payload, services.settings),
+            payload,
             None if changes.queue is None else own(check_label(changes.queue, "/queue")),
             None if changes.priority is None else priority_of(changes.priority),
             changes.max_retries,
@@ -343,7 +352,7 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
 def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
     """A group of one job like `view`; with the original stay its unique key and what it says of
     other jobs."""
-    command = retry_command(services, [], changes)
+    command = retry_command(services, [], changes, view)
     new = command.changes
     tenant = tenant_of(view.spec.queue)
     leaves_tenant = new.queue is not None and tenant_of(new.queue) != tenant

@@ -18,6 +18,7 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs import questions
 from cluster.api.jobs.calls import as_job, call_again, call_of, refused
+from cluster.api.jobs.function_data import with_data_quoted
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.past_steps import first_again, function_of
@@ -194,6 +195,9 @@ async def _prepared(
     if told := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", told)
     spec = job.kind.spec
+    if move.kind in ("call", "again"):
+        with as_job(services, spec.queue, job_id):
+            move = await with_data_quoted(services, job, move)
     if move.kind == "call":
         called, quotas = await call_of(services, spec.queue, move)
         return called, 0, quotas

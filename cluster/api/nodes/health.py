@@ -6,6 +6,7 @@ from cluster.actors.services import Services
 from cluster.api.access.open_access import access_warnings
 from cluster.api.access.principals import STRANGER, WHO
 from cluster.api.access.rights import OPEN
+from cluster.api.access.secrets import secret_warnings
 from cluster.api.channels import channel_warnings
 from cluster.api.errors import ProblemError
 from cluster.api.nodes.readiness import checks_of, failing
@@ -26,6 +27,7 @@ def warnings_of(services: Services) -> list[str]:
     """What an operator should know, one sentence each."""
     return [
         *access_warnings(services),
+        *secret_warnings(services),
         *services.clocks.agreement.warnings(),
         *services.clocks.warnings(),
         *services.vitals.warnings(),

@@ -25,6 +25,7 @@ from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, Tr
 from cluster.machine.results import BackfillStarted, Fired
 from cluster.machine.views import BackfillView
 from quorate.wire import schedules as wire
+from quorate.wire.parsing.references import respelled
 
 routes = Routes("schedules")
 
@@ -46,7 +47,8 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     """Works on paused and ended schedules, too, and does not count as an execution."""
     schedule_id = call.path("schedule_id")
     version = version_asked(call.services, call.request, schedule_id)
-    schedule, changes = find(call.services, schedule_id), _changes(call.body, call.services)
+    schedule = find(call.services, schedule_id)
+    changes = _changes(call.body, call.services, schedule.payload)
     wanted = {changes.queue or schedule.spec.queue: 1}
     admit(call.services, wanted)
     waiting_before = waiting(schedule)
@@ -65,12 +67,14 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     )
 
 
-def _changes(request: wire.TriggerNowRequest, services: Services) -> JobChanges:
+def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes) -> JobChanges:
+    """`stored` is the schedule's own payload."""
+    payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
     timeout_s = request.timeout_seconds
     if request.queue is not None:
         require_queue(own(request.queue))
     return JobChanges(
-        None if request.payload is UNSET else payload_of(request.payload, services.settings),
+        payload and respelled(payload, stored),
         None if request.queue is None else own(check_label(request.queue, "/queue")),
         None if request.priority is None else priority_of(request.priority),
         request.max_retries,

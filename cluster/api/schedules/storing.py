@@ -42,6 +42,7 @@ from cluster.plan import COUNT_MAX, Missed, Plan
 from cluster.policy.timing import Occurrence, TimingError, is_recent
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.payload import ABSENT
+from quorate.wire.parsing.references import respelled
 
 IF_MATCH = Header(
     "If-Match",
@@ -141,10 +142,11 @@ async def draft(
     queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
     spec = spec_of(request, services.settings)
     require_queue(spec.queue)
+    payload = definition_payload(request, services.settings, BY_ADDRESS)
     put = PutSchedule(
         schedule_id,
         spec if stored is None else made_as(spec, stored.spec),
-        definition_payload(request, services.settings, BY_ADDRESS),
+        payload if stored is None else respelled(payload, stored.payload),
         "",
         0,
         next_fire_ms,

@@ -19,6 +19,7 @@ from cluster.api.jobs.notes import said_of
 from cluster.api.routing import BODY_BYTES_MAX
 from cluster.api.schedules.intake import schedule_request
 from cluster.api.schedules.storing import draft
+from cluster.api.templates.secret_references import with_references
 from cluster.api.workflows.intake import plans_of
 from cluster.api.workflows.resource import require_judged
 from cluster.machine.templates import Template, TemplateVersion
@@ -117,7 +118,7 @@ def filled_request(
     kind = kind_of(content)
     tree, values = getattr(content, kind), values_of(content.parameters, given)
     require_room(places(tree), values, settings)
-    made = filled(tree, values)
+    made = with_references(filled(tree, values), tree, content.parameters, values)
     if not isinstance(made, dict):
         told = f"a {kind} must be an object: write its fields, and use parameters for their values"
         raise ProblemError("validation", told, pointer="")

@@ -25,6 +25,7 @@ from cluster.machine.workers.placement import PARTS, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.origins import split_origin
+from quorate.wire.parsing.references import TEXT
 from quorate.wire.parsing.releases import RELEASE
 from quorate.wire.placeholders import PARAM, VALUE, Unfit, filled, places, read_at, values_of
 from quorate.wire.templates import TemplateContent, kind_of
@@ -92,7 +93,8 @@ class Way:
                     require_room(self._after, values, settings)
                 payload = encode_json(filled(self._payload, values))
                 check_payload(payload, settings)
-                return known._replace(payload=payload)
+                if TEXT not in payload:  # references to secrets are spelled by `made`
+                    return known._replace(payload=payload)
         request: JobRequest = decoded("job", self.made(said, settings))
         group = group_alone(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None

@@ -38,6 +38,7 @@ from cluster.machine.workflows.events import answered_before, has_room
 from quorate.wire import events as wire
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.payload import ABSENT, NULL
+from quorate.wire.parsing.references import quoted
 
 routes = Routes("workflows")
 
@@ -88,7 +89,7 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
 
 def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
     settings = call.services.settings
-    payload = payload_of(call.body.payload, settings)
+    payload = quoted(payload_of(call.body.payload, settings))
     if len(payload) > (most := settings.output_max_bytes):
         text = f"an event has at most {most} bytes, as a result does: send a reference"
         raise ProblemError("payload_too_large", text, pointer="/payload")

@@ -5,17 +5,19 @@ The machine holds boxes that it cannot open: whoever asks for the value has the 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.named import NamedRows, forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.shares import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
+from quorate.wire.parsing.references import BOUND_TASKS_MAX
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -46,6 +48,27 @@ class SetSecret(Struct, array_like=True, frozen=True, gc=False, tag=73):
     box: Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)] = b""
 
 
+TaskNames = Annotated[
+    tuple[Annotated[str, Meta(min_length=1, max_length=250)], ...], Meta(max_length=BOUND_TASKS_MAX)
+]
+
+
+class Binding(Struct, array_like=True, frozen=True, gc=False):
+    """Only jobs of these tasks get the secret of this name."""
+
+    name: SecretName
+    tasks: TaskNames = ()
+
+
+class BindSecret(Struct, array_like=True, frozen=True, gc=False, tag=200):
+    """Set the tasks that may use a secret; None allows every task. With `box` the value is stored
+    in the same step, so a new secret is never readable by other tasks."""
+
+    name: SecretName
+    tasks: TaskNames | None = None
+    box: Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)] = b""
+
+
 class Secrets(NamedRows[Secret]):
     """The table."""
 
@@ -57,6 +80,15 @@ class Secrets(NamedRows[Secret]):
         assert all(row.box for row in self.rows()), "a secret without a value"
 
 
+class SecretBindings(NamedRows[Binding]):
+    """Invariant: every row belongs to a secret, so the limits of `Secrets` bound this table too."""
+
+    section = "secret_bindings"
+    row = Binding
+    rows_max = Secrets.rows_max
+    moments = ()
+
+
 @reduces(SetSecret)
 def set_secret(state: State, command: SetSecret, effects: Effects) -> Result:
     table = state.tables[Secrets]
@@ -64,6 +96,7 @@ def set_secret(state: State, command: SetSecret, effects: Effects) -> Result:
         if table.find(command.name) is None:
             return Rejected.UNKNOWN_SECRET
         table.drop(command.name)
+        _unbind(state, command.name)
         return DONE
     if not table.has_room(state, command.name):
         return Rejected.FULL
@@ -71,14 +104,52 @@ def set_secret(state: State, command: SetSecret, effects: Effects) -> Result:
     return DONE
 
 
+@reduces(BindSecret)
+def bind_secret(state: State, command: BindSecret, effects: Effects) -> Result:
+    if command.box:
+        result = set_secret(state, SetSecret(command.name, command.box), effects)
+        if isinstance(result, Rejected):
+            return result
+    elif state.tables[Secrets].find(command.name) is None:
+        return Rejected.UNKNOWN_SECRET
+    if command.tasks is None:
+        _unbind(state, command.name)
+    else:
+        state.tables[SecretBindings].put(Binding(command.name, command.tasks))
+    return DONE
+
+
+def _unbind(state: State, name: str) -> None:
+    if tasks_of(state, name) is not None:
+        state.tables[SecretBindings].drop(name)
+
+
+def tasks_of(state: State, name: str) -> tuple[str, ...] | None:
+    """The tasks to which the secret is bound, or None if every task may use it."""
+    binding = state.tables[SecretBindings].find(name)
+    return None if binding is None else binding.tasks
+
+
+def _look(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
+    row, tasks = state.tables[Secrets].find(command.name), tasks_of(state, command.name)
+    bound = {} if tasks is None else {"tasks": list(tasks)}
+    return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    yield from forget_named(Secrets)(state, tenant, effects)
+    yield from forget_named(SecretBindings)(state, tenant, effects)
+
+
 NOUN = Noun(
     name="secret",
     level=SHARING,
-    tables=(Secrets,),
-    audited={SetSecret: "store"},
-    shown=lambda row: {"changed_ms": row.changed_ms},
+    later={ISOLATION: (SecretBindings, BindSecret)},
+    tables=(Secrets, SecretBindings),
+    audited={SetSecret: "store", BindSecret: "store"},
+    look=_look,
     of_tenants=("secret",),
-    forget=forget_named(Secrets),
+    forget=_forget,
     refusals={
         Rejected.UNKNOWN_SECRET: ("unknown_secret", "no secret has this name"),
         Rejected.FULL: ("conflict", full_text("secrets", Secrets.rows_max, Secrets.rows_share)),

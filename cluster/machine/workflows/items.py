@@ -14,6 +14,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.machine.base.steps import Steps
+from cluster.machine.jobs.ending.outcomes import as_data
 from cluster.machine.levels import CORRECTIONS
 from cluster.machine.workflows.commands import ITEM, StepPlan
 from cluster.machine.workflows.judging import (
@@ -23,7 +24,7 @@ from cluster.machine.workflows.judging import (
     payloads_of,
     require_levels,
 )
-from cluster.machine.workflows.table import Step, Workflow
+from cluster.machine.workflows.table import Workflow
 
 ITEMS_BYTES_MAX = 64 << 20
 READ_AT_ONCE = 1_000
@@ -100,26 +101,28 @@ def _cuts(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
     return cuts
 
 
-def take_payloads(flow: Workflow, place: int, count: int) -> list[bytes]:
+def take_payloads(level: int, flow: Workflow, place: int, count: int) -> list[bytes]:
     """The payloads of the next items, which wait no longer."""
     step = flow.steps[place]
     while len(step.items) < count and step.unread:
-        _read(step, _text(flow, flow.plans[place]))
+        _read(level, flow, place)
     payloads = step.items[: -count - 1 : -1]
     del step.items[-count:]
     return payloads
 
 
-def _read(step: Step, text: bytes) -> None:
+def _read(level: int, flow: Workflow, place: int) -> None:
     """Some more payloads, behind those that are there."""
-    items = _decode(b"[%b]" % text[step.cuts.pop() : step.cuts[-1]].strip(BETWEEN))
+    plan, step = flow.plans[place], flow.steps[place]
+    text = _text(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(BETWEEN)
+    items = _decode(b"[%b]" % (text if plan.each is None else as_data(level, text)))
     step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
     step.unread -= len(items)
     if not step.unread:
         step.frame, step.cuts = (), []
 
 
-def leave_list(flow: Workflow, place: int) -> None:
+def leave_list(level: int, flow: Workflow, place: int) -> None:
     """What a step returned will be gone. Who still goes through it takes the rest along, but for
     steps that are over and depend on it: these begin anew as well."""
     for later, plan in enumerate(flow.plans):
@@ -127,4 +130,4 @@ def leave_list(flow: Workflow, place: int) -> None:
         if plan.each != place or (step.is_over and any(e.step == place for e in plan.after)):
             continue
         while step.unread:
-            _read(step, flow.steps[place].outcome)
+            _read(level, flow, later)

@@ -10,6 +10,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.outcomes import as_data
 from cluster.machine.levels import CORRECTIONS, HOLDS
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
 from cluster.machine.workflows.conditions import STORED, UNSEEN
@@ -115,7 +116,7 @@ def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") ->
         return plan.texts[0]
     parts = [plan.texts[0]]
     for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        parts += (item if place == ITEM else _told(level, flow, place), text)
+        parts += (item if place == ITEM else as_data(level, _told(level, flow, place)), text)
     payload = b"".join(parts)
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise StepError(

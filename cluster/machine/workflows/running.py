@@ -244,7 +244,7 @@ def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> 
         count = min(limit - step.open, step.unbegun, CREATED_AT_ONCE)
         if count < min(step.unbegun, CREATED_AT_ONCE, max(limit // 10, 1)):
             return
-        payloads = take_payloads(flow, place, count)
+        payloads = take_payloads(state.level, flow, place, count)
         ids = _create(state, flow, plan, payloads, effects)
         watched.add_run(ids[0], count, Watcher(WORKFLOWS, flow.id, place))
         step.runs[ids[0]] = (count, count)
@@ -402,7 +402,7 @@ def begin_anew(state: State, flow: Workflow, place: int) -> None:
     for job_id in state.tables.workflows.leave_jobs(flow, place):
         forget_dead(state, job_id)
     if place in state.tables.workflows.graphs[flow.id].lists:
-        leave_list(flow, place)
+        leave_list(state.level, flow, place)
     flow.steps[place] = Step()
 
 

@@ -1,4 +1,4 @@
-"""`quorate secrets ...`: values that payloads refer to as `secret://name`."""
+"""`quorate secrets ...`: values that payloads refer to by name."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ import getpass
 import sys
 from argparse import Namespace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ...wire.parsing.text import decode_secret
 from ..options import Commands, UsageError, leaf, with_client
-from ..output import print_done
+from ..output import complain, print_done
 from ..simple import add_delete, add_list
 
-COLUMNS = ("name", "changed_at")
+if TYPE_CHECKING:
+    from ...wire.secrets import SecretView
+
+FOR = "the tasks that may use the secret, separated by commas; '*' for all, '' for none"
+COLUMNS = ("name", "tasks", "changed_at")
 
 
 def add(verbs: Commands) -> None:
@@ -21,14 +26,36 @@ def add(verbs: Commands) -> None:
     store = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
     store.add_argument("name")
     store.add_argument("--file", type=Path, help="read it from a file instead")
+    store.add_argument("--for", dest="tasks", type=_tasks, action="extend", help=FOR)
+    bind = leaf(verbs, "bind", run_bind, "change which tasks may use a secret; its value stays")
+    bind.add_argument("name")
+    bind.add_argument("--for", dest="tasks", type=_tasks, action="extend", required=True, help=FOR)
     add_delete(verbs, "secrets", "delete a secret; jobs that refer to it fail")
 
 
 def run_set(args: Namespace) -> int:
     """quorate secrets set"""
     value = _value(args)
-    view = with_client(args, lambda client: client.secrets.set(args.name, value))
-    print_done(args, f"payloads can say secret://{view.name}", {"name": view.name})
+    view = with_client(args, lambda client: client.secrets.set(args.name, value, tasks=args.tasks))
+    return _report(args, view)
+
+
+def run_bind(args: Namespace) -> int:
+    """quorate secrets bind"""
+    view = with_client(args, lambda client: client.secrets.bind(args.name, args.tasks))
+    return _report(args, view)
+
+
+def _tasks(text: str) -> list[str]:
+    return [name for part in text.split(",") if (name := part.strip())]
+
+
+def _report(args: Namespace, view: SecretView) -> int:
+    users = "every task" if view.tasks == ["*"] else ", ".join(view.tasks) or "no task"
+    facts = {"name": view.name, "tasks": view.tasks, "warning": view.warning}
+    print_done(args, f"The secret {view.name} is stored. It can be used by {users}.", facts)
+    if view.warning:
+        complain(f"warning: {view.warning}")
     return 0
 
 

@@ -6,6 +6,7 @@ import argparse
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from .. import secret_option
 from ..options import UsageError, command, json_value, option, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
 from .needs import needs_of, needs_options, notes_of, notes_options
@@ -26,6 +27,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     command(parser, run)
     parser.add_argument("name", help="e.g. simulate, command, http, or a task of your workers")
     option(parser, "--payload", scope="submit", help="JSON, or - to read it from stdin")
+    option(parser, "--secret", scope="submit", action="append", help=secret_option.HELP)
     option(parser, "--queue", scope="submit", help="queue (default)")
     option(parser, "--priority", scope="submit", help="1..10, or critical, high, normal, low")
     option(parser, "--delay", scope="submit", help="seconds or 5m: run that much later")
@@ -87,6 +89,8 @@ def _request(args: argparse.Namespace) -> JobRequest:
     payload: Any = UNSET
     if args.payload is not None:
         payload = json_value(args.payload)
+    if args.secret:
+        payload = secret_option.with_secrets(None if payload is UNSET else payload, args.secret)
     priority: Any = args.priority
     if isinstance(priority, str) and priority.isdigit():
         priority = int(priority)

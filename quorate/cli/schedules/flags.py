@@ -5,9 +5,11 @@ wire. A file (TOML or JSON) says the same under the names of the API.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
+from .. import secret_option
 from ..options import UsageError, json_value, option
 
 SCOPE = "schedule"
@@ -42,6 +44,7 @@ _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
 )
 _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--payload", {"help": "JSON, or - to read it from stdin"}),
+    ("--secret", {"action": "append", "help": secret_option.HELP}),
     ("--queue", {"help": "queue (default)"}),
     ("--priority", {"help": "1..10, or critical, high, normal, low"}),
     ("--max-retries", {"type": int, "help": "attempts after the first"}),
@@ -95,6 +98,8 @@ def _given(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], An
     def flag(name: str) -> Any:
         return getattr(args, name, None)
 
+    if flag("secret") and flag("payload") is None:
+        raise UsageError("--secret sets a field of --payload: give that too, even if it is '{}'")
     return [
         *((name, _unchanged, flag(name)) for name in _SAME),
         ("schedule", _unchanged, flag("cron")),
@@ -102,18 +107,18 @@ def _given(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], An
         ("calendars", _unchanged, flag("calendar")),
         ("windows", _windows, flag("window")),
         ("blackouts", _unchanged, flag("blackout")),
-        ("payload", _payload, flag("payload")),
+        ("payload", partial(_payload, flag("secret") or ()), flag("payload")),
         ("priority", _number_or_name, flag("priority")),
         ("tags", _unchanged, flag("tag")),
         ("paused", _unchanged, flag("paused") or None),
     ]
 
 
-def _payload(text: str) -> Any:
+def _payload(secrets: Sequence[str], text: str) -> Any:
     """Null stays, where None would mean that nothing was said."""
     from msgspec import Raw
 
-    value = json_value(text)
+    value = secret_option.with_secrets(json_value(text), secrets)
     return Raw(b"null") if value is None else value
 
 

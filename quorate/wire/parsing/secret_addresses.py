@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 # The name is that of the cluster: `red.key` is what the tenant red calls key.
 REFERENCE = re.compile(r"secret://((?:[a-z0-9][a-z0-9_-]{0,39}\.)?[A-Za-z0-9_-]{1,100})")
-OWN_REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")  # in payloads, which name no tenant
+OWN_REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")  # names no tenant
 ENDS_HOST = frozenset("/?#")
 # After = a secret is one value, whatever stands in it; all but these characters are escaped there.
 IN_VALUE = "/:~!$'()*,;=@?%"

@@ -23,6 +23,7 @@ from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import PerJob, Rejected
 from quorate.wire.parsing.payload import ABSENT, mark_of, marked
+from quorate.wire.parsing.references import respelled
 
 Fields = Mapping[str, Raw]
 
@@ -36,7 +37,7 @@ def mended(job_id: int, payload: bytes, changes: Fields) -> bytes:
     if text not in (b"", ABSENT) and not text.startswith(b"{"):
         told = f"the payload of job {job_id} is no object, so there is nothing to merge into"
         raise refuse("/payload_merge", f"{told}: choose other jobs, or give a whole `payload`")
-    return marked(merged(payload, changes), mark_of(payload))
+    return marked(respelled(merged(payload, changes), payload), mark_of(payload))
 
 
 def merged(payload: bytes, changes: Fields) -> bytes:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
+from quorate.wire.parsing.references import quoted
 
 REASON_CHARACTERS_MAX = 500
 
@@ -36,6 +38,12 @@ def as_json(output: bytes | None) -> bytes:
         return bytes(_check_json(output))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return _encode(output.decode("utf-8", "replace"))
+
+
+def as_data(level: int, text: bytes) -> bytes:
+    """An output, outcome or event as it is put into another job's payload: nothing in it refers to
+    a secret. Encrypted data was quoted before it was sealed."""
+    return quoted(text) if level >= ISOLATION else text
 
 
 def encode_outcome(outcome: JobEnd) -> bytes:

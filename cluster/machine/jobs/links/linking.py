@@ -16,7 +16,7 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcomes import outcome_json, root_cause
+from cluster.machine.jobs.ending.outcomes import as_data, outcome_json, root_cause
 from cluster.machine.jobs.keys.lines import next_before
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, Needs, SubmitLinked
@@ -271,7 +271,7 @@ def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> Jo
     now_ms, wait_ms, life_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
     return JobGroup(
         callback.spec,
-        [b'%b"job":%b}' % (callback.opening, outcome) for outcome in outcomes],
+        [b'%b"job":%b}' % (callback.opening, as_data(state.level, each)) for each in outcomes],
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
         deadline_ms=now_ms + life_ms if life_ms else 0,
     )
