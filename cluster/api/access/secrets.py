@@ -188,8 +188,8 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     if refused := explicit_in(payload) - granted:
         raise ProblemError(
             "unknown_secret",
-            f"the secret {min(refused)!r} is bound to other tasks than {view.spec.name!r}: add the "
-            f"task with `quorate secrets bind {min(refused)} --for ...`, and run the job again",
+            f"the secret {min(refused)!r} is bound to other tasks than {view.spec.name!r}: list it "
+            f"too in `quorate secrets bind {min(refused)} --for ...`, and run the job again",
         )
     if not granted:
         return JobSecretsAnswer({})

@@ -33,6 +33,7 @@ from cluster.api.jobs.submission import (
 from cluster.api.models import PageQuery, WaitQuery
 from cluster.api.render import output_json, reason_of, time_field
 from cluster.api.routing import Also, Call, Empty, Query, Routes, respond
+from cluster.api.workflows.event_data import quote_event_data
 from cluster.api.workflows.intake import plans_of
 from cluster.machine import views as job_views
 from cluster.machine.levels import CORRECTIONS, HOLDS
@@ -74,6 +75,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     request, services = call.body, call.services
     require_links(services)
     key = request_key(call.request, call.raw, services)
+    quote_event_data(services, request)
     plans = await Slices(services.clock).run(plans_of(request, services.settings))
     require_judged(services, request, plans)
     command = SubmitWorkflow(

@@ -1,0 +1,336 @@
+"""Users' text stays text: only the submitter's own references to secrets are expanded."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import json
+import pickle
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec import Raw
+
+from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
+from quorate.cli.options import UsageError
+from quorate.cli.secret_option import with_secrets
+from quorate.errors import NotFound, PayloadInvalid, ValidationError
+from quorate.outbox import Relay, table_sql
+from quorate.testing import local_node
+from quorate.wire.parsing import markers, references
+from quorate.worker import secrets as worker_secrets
+
+VALUE = "sk_live_0123456789"
+MARKER = "m" * 16
+# A known name, an unknown name, and imitations of the explicit form. One key is a reference too.
+STRANGER = {
+    "title": "see secret://mailkey, secret://unknown",
+    "secret://mailkey": [{"$secret": "mailkey"}, f"{{secret:mailkey:{MARKER}}}"],
+}
+FORGED = rb'{"title":"secret:\//mailkey"}'
+OWN = Secret("mailkey")
+
+
+class Rig:
+    """A node with the secret `mailkey`, and an application whose task `see` records its payload."""
+
+    def __init__(self, url: str, app: Scheduler, queue: str) -> None:
+        self.url, self.app, self.client, self.queue = url, app, app.client, queue
+        self._seen = asyncio.Queue[Any]()
+
+        async def see(payload: Any) -> None:
+            self._seen.put_nowait(payload)
+
+        async def fetch(fails: bool = False) -> Any:
+            if fails:
+                raise ValueError(STRANGER["title"])
+            return [STRANGER]
+
+        self.see = app.task(name="see", max_retries=0, queue=queue)(see)
+        app.task(name="fetch", max_retries=0, queue=queue)(fetch)
+
+    async def seen(self) -> Any:
+        return await asyncio.wait_for(self._seen.get(), 30)
+
+    async def given(self, payload: Any) -> Any:
+        """What the task gets of this payload."""
+        await self.app.submit("see", payload, queue=self.queue)
+        return await self.seen()
+
+    async def post(self, path: str, body: bytes, headers: dict[str, str] | None = None) -> Any:
+        head = {"Content-Type": "application/json", **(headers or {})}
+        async with aiohttp.request("POST", self.url + path, data=body, headers=head) as answer:
+            return await answer.json(content_type=None)
+
+    def worker(self) -> Worker:
+        return Worker(self.app, queues=[self.queue])
+
+
+@asynccontextmanager
+async def rigged(*, encrypted: bool = False, **options: Any) -> AsyncIterator[Rig]:
+    async with local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}", **options) as url:
+        app = Scheduler(url)
+        try:
+            await app.client.upgrade()
+            if encrypted:
+                await app.client.access.encrypt("red")
+            await app.client.secrets.set("red.mailkey" if encrypted else "mailkey", VALUE)
+            yield Rig(url, app, "red.default" if encrypted else "default")
+        finally:
+            await app.close()
+
+
+async def test_deliveries_and_events_stay_text_also_in_clones_and_workflows() -> None:
+    async with rigged() as rig:
+        flow = rig.app.workflow("triage")
+        flow.add(rig.see)
+        rig.app.on("opened")(flow)
+        hook = {"sender": "github", "secret": "signing-key", "job": {"name": "see"}}
+        await rig.client.transport.json("PUT", "/v1/hooks/code", hook)
+        await rig.client.transport.json(
+            "PUT", "/v1/rules/r", {"event": "e", "job": {"name": "see"}}
+        )
+        async with rig.worker():
+            for body in (FORGED, json.dumps(STRANGER).encode()):
+                digest = hmac.new(b"signing-key", body, hashlib.sha256).hexdigest()
+                head = {"X-Hub-Signature-256": f"sha256={digest}", "X-GitHub-Event": "issues"}
+                answer = await rig.post("/v1/hooks/code", body, {**head, markers.HEADER: MARKER})
+                assert (await rig.seen())["body"] == json.loads(body)
+            job = await rig.client.jobs.get(answer["job_id"], wait=30)
+            await rig.client.jobs.clone(job.id)
+            assert await rig.seen() == job.payload
+            await rig.client.jobs.clone(job.id, payload={**job.payload, "more": job.payload})
+            assert await rig.seen() == {**job.payload, "more": job.payload}
+            for event in ("e", "opened"):
+                await rig.client.events.send(event, STRANGER)
+                assert await rig.seen() == {"event": event, "body": STRANGER}
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_outputs_errors_and_events_that_are_passed_on_stay_text(encrypted: bool) -> None:
+    async with rigged(encrypted=encrypted) as rig, rig.worker():
+        where, own = {"queue": rig.queue}, {"key": "secret://mailkey"}
+        event = "red.paid" if encrypted else "paid"
+        await rig.client.events.send(event, STRANGER)
+        see = {"name": "see", **where}
+        steps: list[dict[str, Any]] = [
+            {"id": "a", "name": "fetch", **where},
+            {"id": "e", "wait_for": {"event": event}, **where},
+            {"id": "b", **see, "after": ["a", "e"],
+             "payload": {**own, "a": {"$output": "a"}, "e": {"$output": "e"}}},
+            {"id": "c", **see, "after": ["b"], "each": "a"},
+        ]  # fmt: skip
+        await rig.client.workflows.submit("flow", steps)
+        assert await rig.seen() == {"key": VALUE, "a": [STRANGER], "e": STRANGER}
+        assert await rig.seen() == STRANGER
+        after = {**see, "payload": {"key": OWN}}
+        for fails in (False, True):
+            job = {"name": "fetch", "payload": fails, "max_retries": 0, **where}
+            links = {"on_success": {**see, "payload": own}, "on_failure": after}
+            await rig.client.transport.json("POST", "/v1/jobs", job | links)
+            seen = await rig.seen()
+            told = seen["job"]["error_message"] if fails else seen["job"]["output"]
+            assert (seen["key"], told) == (VALUE, STRANGER["title"] if fails else [STRANGER])
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_durable_function_passes_its_data_on_as_text(encrypted: bool) -> None:
+    async with rigged(encrypted=encrypted) as rig:
+
+        @rig.app.task(queue=rig.queue)
+        async def relay(ctx: Context, carried: Any = None) -> None:
+            if carried is not None:
+                await ctx.call("carried", "see", carried)
+                return
+            await ctx.call("own text", "see", "secret://mailkey")
+            result = await ctx.run("fetch", lambda: STRANGER)
+            await ctx.call("result", "see", result)
+            await ctx.call("explicit", "see", [OWN, result])
+            raise BeginAgain([result])
+
+        async with rig.worker():
+            await (await relay.submit()).result(30)
+        expected = [VALUE, STRANGER, [VALUE, STRANGER], [STRANGER]]
+        assert [await rig.seen() for _ in expected] == expected
+
+
+async def test_an_answer_is_passed_on_as_text() -> None:
+    async with rigged() as rig:
+
+        @rig.app.task()
+        async def review(ctx: Context) -> None:
+            answer = await ctx.ask("Why?", str, timeout=60)
+            assert answer is not None
+            await ctx.call("tell", "see", f"They said: {answer.value}")
+
+        async with rig.worker(), asyncio.timeout(30):
+            await review.submit()
+            while not (asked := await rig.client.questions.list()):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            await rig.client.questions.answer(asked[0].id, Raw(rb'"\u0073ecret://mailkey"'))
+            assert await rig.seen() == "They said: secret://mailkey"
+
+
+async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path) -> None:
+    async with rigged(secrets_in_text=False) as rig, rig.worker():
+        assert await rig.given(STRANGER) == STRANGER
+        assert await rig.given([f"a{OWN}b{OWN}", STRANGER]) == [f"a{VALUE}b{VALUE}", STRANGER]
+        text = json.loads(FORGED)
+        assert await rig.given(Raw(FORGED)) == text
+        assert await rig.given([OWN, Raw(FORGED)]) == [VALUE, text]
+        await rig.see.submit_many([[OWN]] * 3)
+        assert [await rig.seen() for _ in range(3)] == [[VALUE]] * 3
+
+        lone = b'{"name":"see","payload":%b}' % FORGED
+        for path, body in [
+            ("/v1/jobs", lone), ("/v1/jobs/batch", b"[%b]" % lone),
+            ("/v1/jobs", lone.decode().encode("utf-16")),
+        ]:  # fmt: skip
+            await rig.post(path, body)
+            assert await rig.seen() == text
+        marked = b'{"name":"see","payload":["{secret:mailkey:%b}",%b]}' % (b"x" * 16, FORGED)
+        job = await rig.post("/v1/jobs", marked, {markers.HEADER: "x" * 16})
+        assert await rig.seen() == [VALUE, text]
+        assert (await rig.post("/v1/jobs", marked, {markers.HEADER: "x"}))["code"] == "validation"
+        shown = (await rig.client.jobs.get(job["id"])).payload
+        await rig.client.jobs.clone(job["id"], payload=[*shown, shown[0]])
+        assert await rig.seen() == [VALUE, text, "secret://mailkey"]
+
+        nightly = {"name": "see", "payload": [OWN], "every_seconds": 3600}
+        await rig.client.transport.json("PUT", "/v1/schedules/s", nightly)
+        await rig.client.transport.json("PATCH", "/v1/schedules/s", {"payload": [shown[0], 1]})
+        await rig.client.transport.json("POST", "/v1/schedules/s/trigger", {})
+        assert await rig.seen() == [VALUE, 1]
+
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+            database.executescript(table_sql("sqlite"))
+            await rig.see.submit([OWN, STRANGER], outbox=database)
+            database.commit()
+            async with Relay(f"sqlite:///{tmp_path}/shop.db", rig.app):
+                assert await rig.seen() == [VALUE, STRANGER]
+        with pytest.raises(PayloadInvalid, match="`command` shorthand"):
+            await rig.client.transport.json("POST", "/v1/jobs", {"command": f"echo {OWN}"})
+        assert not (await rig.client.transport.json("GET", "/v1/cluster"))["warnings"]
+
+
+async def test_a_replay_keeps_the_spelling_of_a_merged_payload() -> None:
+    async with rigged() as rig, rig.worker():
+        job = await rig.see.submit({"key": Secret("later"), "list": [STRANGER]})
+        with pytest.raises(JobFailed, match="no secret 'later'"):
+            await job.result(30)
+        await rig.client.secrets.set("later", "stored later")
+        merge = {"ids": [job.id], "payload_merge": {"list": [STRANGER, 1]}}
+        await rig.client.transport.json("POST", "/v1/dlq/replay", merge)
+        assert await rig.seen() == {"key": "stored later", "list": [STRANGER, 1]}
+
+
+async def test_template_parameters_stay_text() -> None:
+    async with rigged() as rig, rig.worker():
+        templates, place = rig.client.templates, {"$param": "p"}
+        takes = {"p": {"type": "any", "default": "secret://mailkey"}}
+        await templates.set("t", job={"name": "see", "payload": [OWN, place]}, parameters=takes)
+        await templates.submit("t", {"p": STRANGER})
+        assert await rig.seen() == [VALUE, STRANGER]
+        await templates.submit("t")
+        assert await rig.seen() == [VALUE, VALUE]
+        with pytest.raises(PayloadInvalid, match="cannot be a parameter"):
+            await templates.submit("t", {"p": OWN})
+        await templates.set("echo", job={"command": ["echo", place]}, parameters=takes)
+        job = await templates.submit("echo", {"p": STRANGER["title"]})
+        assert (await job.result(30))["stdout"] == f"{STRANGER['title']}\n"
+
+
+async def test_a_bound_secret_reaches_only_its_tasks() -> None:
+    async with rigged() as rig, rig.worker():
+        secrets = rig.client.secrets
+
+        async def warnings() -> Any:
+            return (await rig.client.transport.json("GET", "/v1/cluster"))["warnings"]
+
+        (view,) = await secrets.list()
+        assert "secrets bind mailkey --for" in str(view.warning)
+        assert await warnings() == [view.warning]
+        await secrets.bind("mailkey", ["charge"])
+        view = await secrets.set("mailkey", VALUE)
+        assert (view.tasks, view.warning, await warnings()) == (["charge"], None, [])
+        assert await rig.given(STRANGER) == STRANGER
+        with pytest.raises(JobFailed, match="bound to other tasks than 'see'"):
+            await (await rig.see.submit(OWN)).result(30)
+        await secrets.set("mailkey", VALUE, tasks=["see", "charge"])
+        assert [await rig.given(each) for each in (OWN, "secret://mailkey")] == [VALUE] * 2
+        with pytest.raises(ValidationError, match="patterns are not supported"):
+            await secrets.bind("mailkey", ["se*"])
+        with pytest.raises(NotFound):
+            await secrets.bind("missing", ["see"])
+        assert (await secrets.bind("mailkey", ["*"])).warning
+        await secrets.bind("mailkey", [])
+        await secrets.delete("mailkey")
+        assert (await secrets.set("mailkey", VALUE)).tasks == ["*"]
+
+
+async def test_the_http_task_expands_no_data_in_its_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = list[tuple[dict[str, str], str]]()
+
+    async def handle(request: web.Request) -> web.Response:
+        asked.append((dict(request.query), request.headers["Authorization"]))
+        return web.Response()
+
+    server = TestServer(web.Application())
+    server.app.router.add_get("/", handle)
+    async with server, rigged() as rig, rig.worker():
+        await rig.client.secrets.set("odd", "a&b=c#d e")
+        url = f"{server.make_url('/')}?q=secret://mailkey&key={Secret('odd')}"
+        call = {"url": url, "headers": {"Authorization": f"Bearer {OWN}"}}
+        await (await rig.app.submit("http", call)).result(30)
+        assert asked == [({"q": "secret://mailkey", "key": "a&b=c#d e"}, f"Bearer {VALUE}")]
+        monkeypatch.setattr(worker_secrets, "KNOWS_SPELLINGS", {})  # as an older worker asks
+        with pytest.raises(JobFailed, match="upgrade the worker"):
+            await (await rig.app.submit("http", call, max_retries=0)).result(30)
+
+
+PIECES = ["secret://a", "secret:", "//", "/", "\\", "a", '"', "\\u003a", "{secret:a:", "}", " "]
+TEXTS = st.lists(st.sampled_from(PIECES), max_size=8).map("".join)
+VALUES = st.recursive(
+    TEXTS, lambda inner: st.lists(inner) | st.dictionaries(TEXTS, inner), max_leaves=4
+)
+
+
+@settings(max_examples=50)
+@given(VALUES, st.booleans())
+def test_quoting_keeps_the_value_and_leaves_no_reference(value: Any, escapes: bool) -> None:
+    text = json.dumps(value).replace("/", "\\/" if escapes else "/").encode()
+    assert not references.explicit_in(text)
+    quoted = references.quoted(text)
+    assert (json.loads(quoted), references.named_in(quoted)) == (value, set())
+    edited = references.respelled(text, quoted)
+    assert (json.loads(edited), references.named_in(edited)) == (value, set())
+
+
+def test_each_line_of_a_batch_is_resolved_by_itself() -> None:
+    lines = [{"payload": markers.reference("a", MARKER)}, {"payload": "secret://a"}]
+    body = markers.resolved("\n".join(map(json.dumps, lines)).encode(), MARKER)
+    assert body == b'{"payload":"secret:\\//a"}\n{"payload": "secret://a"}'
+
+
+def test_a_secret_has_a_valid_name_and_hides_its_marker() -> None:
+    assert (repr(OWN), pickle.loads(pickle.dumps(OWN))) == ("Secret('mailkey')", OWN)
+    with pytest.raises(ValueError, match="without a tenant"):
+        Secret("red.stripe")
+
+
+def test_the_command_line_sets_fields_to_secrets() -> None:
+    payload = with_secrets({"a": ["{mailkey}", 0]}, ["/a/1={mailkey}", "/h/x~1y=B {mailkey}"])
+    assert payload == {"a": ["{mailkey}", OWN], "h": {"x/y": f"B {OWN}"}}
+    for wrong in ("mailkey", "a={mailkey}", "/a=mailkey", "/a/2={mailkey}"):
+        with pytest.raises(UsageError):
+            with_secrets({"a": []}, [wrong])
