@@ -110,7 +110,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     encryption_key_file: Annotated[
         Path | None, _help("file with it; a new key goes above the old ones, one a line")
     ] = None
-    secrets_in_text: Annotated[
+    text_references: Annotated[
         bool, _help("expand the text secret://name in payloads; off: only explicit references")
     ] = True
     raft_tls_ca: Annotated[

@@ -9,12 +9,23 @@ from msgspec import UNSET, Meta, UnsetType, field
 from .base import Answer, Request, Time
 from .jobs import AttemptNumber
 from .parsing.references import BOUND_TASKS_MAX, SECRET_BYTES_MAX, SECRET_CHARACTERS_MIN
+from .rules import Rules, any_given
 
 ALL_TASKS = "*"
+BoundTask = Annotated[
+    str,
+    Meta(
+        pattern=r"^(\*|[^*]+)$",
+        max_length=200,
+        description="The name of a task, or * for every task; patterns are not supported.",
+    ),
+]
 
 
 class SecretRequest(Request):
     """A field that is left out keeps its stored value. A new secret needs `value`."""
+
+    RULES = Rules(any_given("value", "tasks", told="give `value`, `tasks`, or both", at="/value"))
 
     value: (
         Annotated[
@@ -31,7 +42,7 @@ class SecretRequest(Request):
     ) = UNSET
     tasks: (
         Annotated[
-            list[Annotated[str, Meta(min_length=1, max_length=200)]],
+            list[BoundTask],
             Meta(
                 max_length=BOUND_TASKS_MAX,
                 description='The tasks that may use the secret: ["*"] is every task, [] is none.',

@@ -182,7 +182,7 @@ async def test_an_answer_is_passed_on_as_text() -> None:
 
 
 async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path) -> None:
-    async with rigged(secrets_in_text=False) as rig, rig.worker():
+    async with rigged(text_references=False) as rig, rig.worker():
         assert await rig.given(STRANGER) == STRANGER
         assert await rig.given([f"a{OWN}b{OWN}", STRANGER]) == [f"a{VALUE}b{VALUE}", STRANGER]
         text = json.loads(FORGED)

@@ -89,6 +89,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "fsync": False,
         "backup_history": True,
         "backup_log": False,
+        "text_references": False,
         "join": True,
         "heartbeat_ms": 60,
         "election_min_ms": 310,
@@ -109,6 +110,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "join": ["--join"],
         "backup_history": ["--backup-history"],
         "backup_log": ["--no-backup-log"],
+        "text_references": ["--no-text-references"],
     }
     argv = switches.get(key, [flag, text])
     others = {k: "x.pem" for k in TLS_KEYS if k != key and key in TLS_KEYS}  # they come in threes

@@ -20,7 +20,7 @@ from cluster.api.access.rights import ADMIN_TENANT, FINISH
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.origins import scheme_of
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import parse_job_id
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import in_slices
@@ -72,17 +72,6 @@ def _answer(services: Services, row: Secret) -> SecretView:
         return SecretView(name, time_field(row.changed_ms), list(tasks))
     warning = _warning(name) if _expands_text(services) else None
     return SecretView(name, time_field(row.changed_ms), [ALL_TASKS], warning)
-
-
-def _bound(tasks: list[str]) -> tuple[str, ...] | None:
-    """The tasks as the machine stores them. Raises ProblemError."""
-    if tasks == [ALL_TASKS]:
-        return None
-    for place, task in enumerate(tasks):
-        if ALL_TASKS in check_label(task, f"/tasks/{place}"):
-            told = "patterns are not supported: name each task, or give * alone for every task"
-            raise refuse(f"/tasks/{place}", told)
-    return tuple(sorted(set(tasks)))
 
 
 def _sealed(request: web.Request, name: str, value: str) -> bytes:
@@ -140,11 +129,10 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
     if tasks is not UNSET:
         level = call.services.raft.feature_level
         require_level(level, ISOLATION, "binding a secret to tasks needs")
-        await propose(call.services, BindSecret(name, _bound(tasks), box))
-    elif box:
-        await propose(call.services, SetSecret(name, box))
+        bound = None if ALL_TASKS in tasks else tuple(sorted(set(tasks)))
+        await propose(call.services, BindSecret(name, bound, box))
     else:
-        raise refuse("/value", "give the secret's `value`, its `tasks`, or both")
+        await propose(call.services, SetSecret(name, box))
     row = access_views.secrets(call.services.raft.state).find(name)
     if row is None:
         raise refusal(Rejected.UNKNOWN_SECRET)  # somebody has deleted it since
@@ -218,7 +206,7 @@ def granted_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]
 
 def _expands_text(services: Services) -> bool:
     settings = services.settings
-    return settings.secrets_in_text and Encryption.of(settings).is_on
+    return settings.text_references and Encryption.of(settings).is_on
 
 
 def _may_use(state: State, name: str, task: str) -> bool:
@@ -274,7 +262,7 @@ def _warning(name: str, count: int = 1) -> str:
     return (
         f"Any task can read {what} if its payload contains the text secret://NAME, even if one of "
         f"your users wrote that text. Run `quorate secrets bind {name or 'NAME'} --for TASK,...`, "
-        "or use explicit references and set secrets_in_text = false on all nodes."
+        "or use explicit references and set text_references = false on all nodes."
     )
 
 

@@ -120,7 +120,7 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
         if caller is None:
             return refused(Rejected.STALE_ATTEMPT)
         try:
-            move = await with_data_quoted(services, caller, move)
+            move = await with_data_quoted(services, caller.kind.spec, caller.payload, move)
             command, quotas = await call_of(services, caller.kind.spec.queue, move)
             command = replace(command, end=await _end_of_holder(services, command))
             async with services.under_way.booked(quotas):

@@ -20,8 +20,9 @@ from cluster.actors.services import Services
 from cluster.actors.slices import Slices
 from cluster.api.access.decryption import plain
 from cluster.api.access.secrets import granted_names
+from cluster.api.jobs.lookup import parse_job_id
 from cluster.machine.durable.records import Record
-from cluster.machine.tables import Job
+from cluster.machine.model import JobSpec
 from quorate.wire import durable as wire
 from quorate.wire.parsing import references
 
@@ -30,10 +31,10 @@ CACHED_NAMES_MAX = 100
 
 
 class _Scan(NamedTuple):
-    """The names in the first `count` records of a function. `last` is the last of those records;
+    """The names in the first `length` records of a function. `last` is the last of those records;
     if the function has another record in its place, the scan is outdated."""
 
-    count: int
+    length: int
     last: Record
     names: frozenset[str]
 
@@ -41,19 +42,22 @@ class _Scan(NamedTuple):
 _scans: OrderedDict[int, _Scan] = OrderedDict()
 
 
-async def with_data_quoted(services: Services, job: Job, move: wire.Move) -> wire.Move:
-    """A `call` or `again` move of this job, without the text references that came from its data."""
+async def with_data_quoted(
+    services: Services, spec: JobSpec, payload: bytes, move: wire.Move
+) -> wire.Move:
+    """A `call` or `again` move without the text references that came from the function's data.
+    `spec` and `payload` are those of the function's job."""
     text = bytes(move.value) if isinstance(move.value, Raw) else b""
     if not references.has_text_reference(text):
         return move
-    names = _in_payload(services, job) | await _in_records(services, job.id)
+    names = _in_payload(services, spec, plain(services, payload))
+    names |= await _in_records(services, parse_job_id(move.job_id))
     return msgspec.structs.replace(move, value=Raw(references.with_names_quoted(text, names)))
 
 
-def _in_payload(services: Services, job: Job) -> set[str]:
+def _in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
     """The names that reached the function as text, because they were not expanded for it."""
-    payload = plain(services, job.payload)
-    expanded = dict.fromkeys(granted_names(services, job.kind.spec, payload), b"")
+    expanded = dict.fromkeys(granted_names(services, spec, payload), b"")
     return references.mentioned_in(references.filled(payload, expanded))
 
 
@@ -62,8 +66,8 @@ async def _in_records(services: Services, job_id: int) -> set[str]:
     records = () if row is None else row.records
     start, names = 0, set[str]()
     scan = _scans.pop(job_id, None)
-    if scan is not None and scan.count <= len(records) and records[scan.count - 1] is scan.last:
-        start, names = scan.count, {*scan.names}
+    if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
+        start, names = scan.length, {*scan.names}
     slices = Slices(services.clock)
     for record in records[start:]:
         await slices.step()

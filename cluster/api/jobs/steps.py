@@ -197,7 +197,7 @@ async def _prepared(
     spec = job.kind.spec
     if move.kind in ("call", "again"):
         with as_job(services, spec.queue, job_id):
-            move = await with_data_quoted(services, job, move)
+            move = await with_data_quoted(services, spec, job.payload, move)
     if move.kind == "call":
         called, quotas = await call_of(services, spec.queue, move)
         return called, 0, quotas
