@@ -290,6 +290,9 @@ def _access(state: State, m: Move) -> c.Command:
         case 0 | 1:
             first = key if m.c == 1 else Key(key_id, digest, "admin")
             return access.OpenAccess(first, b"nodes", later(state, m.d))
+        case 3 if m.d % 2:
+            tasks = (("charge",), (), None)[m.a % 3]
+            return BindSecret(("stripe", "red.stripe")[m.a % 2], tasks, b"box" * (m.c % 3))
         case 2 | 3:
             return access.AddKey(key)
         case 4:
@@ -304,9 +307,6 @@ def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
             return access.EndGrace()
         case 1:
             return SetQuotas(Tenant(("red", "blue")[m.a % 2], m.c % 3))
-        case 2 if m.a % 5 > 2:
-            tasks = (None, (), ("charge",))[m.a % 3]
-            return BindSecret(("stripe", "red.stripe")[m.a % 2], tasks, b"box" * (m.c % 3))
         case 2:
             return SetSecret(("stripe", "red.stripe")[m.a % 2], b"box" * (m.c % 3))
         case 4:

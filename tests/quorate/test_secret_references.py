@@ -17,7 +17,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
@@ -307,6 +307,7 @@ VALUES = st.recursive(
 
 @settings(max_examples=50)
 @given(VALUES, st.booleans())
+@example({"secret://asecret://b": ""}, False)
 def test_quoting_keeps_the_value_and_leaves_no_reference(value: Any, escapes: bool) -> None:
     text = json.dumps(value).replace("/", "\\/" if escapes else "/").encode()
     assert not references.explicit_in(text)

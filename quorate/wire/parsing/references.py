@@ -36,7 +36,9 @@ DEPTH_MAX = 32  # of the recursion through a JSON text; each level reads the tex
 # Some JSON libraries escape every slash.
 _REFERENCE = re.compile(rb"secret:(?:\\?/){2}(%b)" % NAME.encode())
 _EXPLICIT = re.compile(re.escape(EXPLICIT) + b"(%b)" % NAME.encode())
-_TEXT = re.compile(rb"secret:(?:/\\?/|\\/\\/)(%b)" % NAME.encode())
+# These two do not consume the name: in `secret://asecret://b` a second reference starts inside it.
+_TEXT = re.compile(rb"secret:(?:/\\?/|\\/\\/)(?=(%b))" % NAME.encode())
+_MENTION = re.compile(rb"secret:(?:\\?/){2}(?=(%b))" % NAME.encode())
 _START = re.compile(rb"secret:(?:\\?/){2}")
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _ESCAPED_ASCII = re.compile(rb"\\u00([2-7][0-9a-fA-F])")
@@ -61,7 +63,8 @@ def has_text_reference(payload: bytes) -> bool:
 
 def mentioned_in(text: bytes) -> set[str]:
     """Every name that follows `secret://` once the JSON text is decoded, in any spelling."""
-    return named_in(_ESCAPED_ASCII.sub(lambda found: bytes([int(found[1], 16)]), text))
+    plain = _ESCAPED_ASCII.sub(lambda found: bytes([int(found[1], 16)]), text)
+    return {name.decode() for name in _MENTION.findall(plain)}
 
 
 def filled(payload: bytes, values: dict[str, bytes]) -> bytes:
@@ -76,9 +79,7 @@ def quoted(text: bytes) -> bytes:
 
 def with_names_quoted(text: bytes, names: Container[str]) -> bytes:
     """Quotes the text references to these secrets. Explicit references stay."""
-    return _TEXT.sub(
-        lambda found: QUOTED + found[1] if found[1].decode() in names else found[0], text
-    )
+    return _TEXT.sub(lambda found: QUOTED if found[1].decode() in names else found[0], text)
 
 
 def strings_in(text: bytes) -> set[str]:
