@@ -55,7 +55,7 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
     row = hooks(state).find(command.name)
     if row is None:
         return f"hook {command.name}", None
-    shown = {"sender": row.sender, "job": row.job, "events": row.events}
+    shown: dict[str, Any] = {"sender": row.sender, "job": row.job, "events": row.events}
     if state.level >= ISOLATION:
         shown |= {"job": audited_job(row.job), "version": row.version}
     return f"hook {command.name}", shown
