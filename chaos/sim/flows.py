@@ -245,15 +245,15 @@ class Flows(Checker):
                     self._world.fail(f"workflow {workflow_id} was acknowledged and is gone")
                 elif not was_changed:
                     graph = leader.raft.state.tables.workflows.graphs[workflow_id]
-                    self._check(workflow_id, flows[workflow_id], graph)
+                    self._check(leader.raft.state.level, workflow_id, flows[workflow_id], graph)
 
-    def _check(self, workflow_id: int, flow: Workflow, graph: Graph) -> None:
+    def _check(self, level: int, workflow_id: int, flow: Workflow, graph: Graph) -> None:
         has_failed = bool(unhandled(flow, graph))
         if has_failed != (flow.state == lifecycle.FAILED) or has_failed < flow.undoes:
             self._world.fail(f"workflow {workflow_id}: {lifecycle.STATUS[flow.state]}")
         for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
             name = f"step {plan.id} of workflow {workflow_id}"
-            verdict, _ = judge_whole(flow, graph, place)
+            verdict, _ = judge_whole(level, flow, graph, place)
             is_skipped = step.state == lifecycle.SKIPPED and step.reason != NOT_NEEDED
             if (verdict is Verdict.SKIP) != is_skipped:
                 self._world.fail(f"{name}: {lifecycle.STATUS[step.state]} against {verdict.name}")

@@ -101,9 +101,9 @@ def test_a_step_that_ends_concerns_those_that_wait_for_it(
 def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at: list[str] = []
 
-    def judge(flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
+    def judge(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
         looked_at.append(flow.plans[place].id)
-        return judging.judge_whole(flow, graph, place)
+        return judging.judge_whole(level, flow, graph, place)
 
     state, steps = raised(), 100
     chain = [

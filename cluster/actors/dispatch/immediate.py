@@ -18,6 +18,7 @@ from cluster.actors.services import OutcomeUnknown
 from cluster.actors.workers.completions import Report
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
+from cluster.actors.workers.stopping import cancelled_since
 from cluster.machine.commands import AssignNew, AssignRun, JobGroup, MixedGroup
 from cluster.machine.jobs.links.requests import AssignNext
 from cluster.machine.jobs.storage.slices import SLICE_JOBS_MIN
@@ -137,11 +138,11 @@ class ImmediateDispatch:
         # Only first attempts are assigned here, so a higher number belongs to a later assignment.
         # The first attempt of a job that came with a backup is not number 1.
         state = self._raft.state
-        rows = [
-            row
-            for row in state.tables.jobs.rows_of(job_ids)
-            if row.attempt == state.first_attempt(row.id)
-        ]
+        found = state.tables.jobs.rows_of(job_ids)
+        if len(found) < len(job_ids):
+            # A job that was cancelled meanwhile is no longer live, but it still has to be released.
+            found += cancelled_since(state, job_ids)
+        rows = [row for row in found if row.attempt == state.first_attempt(row.id)]
         delivery.deliver(session, rows, reserved)
 
     def miss(self, session: Session, reserved: int, error: Exception) -> None:

@@ -39,6 +39,7 @@ class PollSink:
         self.jobs: list[Assignment] = []
         self.fetched_ms: dict[int, int] = {}  # job id -> when it was handed out
         self.cancelled: Attempts = []  # told by the last heartbeat, and nothing is reported of them
+        self.withdrawn: Attempts = []  # stopped before they were fetched, and not released yet
         self.moved = False
         self.is_new_leader = False  # to the worker, which has not told it what its jobs have shown
         self._arrived = asyncio.Event()
@@ -55,6 +56,8 @@ class PollSink:
 
     def send_stop(self, attempts: Attempts) -> None:
         """The next heartbeat tells; what was not fetched yet is not handed out any more."""
+        unfetched = {(job.job_id, job.attempt) for job in self.jobs}
+        self.withdrawn += [attempt for attempt in attempts if attempt in unfetched]
         self.send_cancel(attempts)
 
     def send_woken(self, attempts: Attempts) -> None:
@@ -143,6 +146,13 @@ class PollingWorkers:
             ids, attempts = [job.job_id for job in jobs], [job.attempt for job in jobs]
             await self._registry.release(worker_id, ids, attempts)
 
+    async def _release_withdrawn(self, worker_id: int, sink: PollSink) -> None:
+        """The worker never got these attempts, so it will not report their end."""
+        attempts, sink.withdrawn = sink.withdrawn, []
+        if attempts:
+            ids, numbers = [i for i, _ in attempts], [a for _, a in attempts]
+            await self._registry.release(worker_id, ids, numbers)
+
     async def _wait(
         self, session: Session, sink: PollSink, maximum: int, wait_s: float,
         is_gone: Callable[[], bool],
@@ -152,6 +162,9 @@ class PollingWorkers:
         until = loop.time() + wait_s
         piece_s = self._ttl_ms / 3000
         while not sink.jobs and not sink.moved and not is_gone():
+            if sink.withdrawn:
+                await self._release_withdrawn(session.worker_id, sink)
+                continue
             left_s = until - loop.time()
             if left_s <= 0:
                 return
@@ -167,6 +180,7 @@ class PollingWorkers:
         held = self._registry.held(worker_id)
         await self._take_back_missing(worker_id, sink, held, set(running), now_ms)
         await self._see_ended(worker_id, sink, set(running))
+        await self._release_withdrawn(worker_id, sink)
         row = self._raft.state.tables.workers.get(worker_id)
         cancelled = self._raft.state.tables.stopping.at_worker(worker_id)
         sink.cancelled = [(i, a) for i, a in running if cancelled.get(i) == a]

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HOLDS
+from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import outcome_of
 from cluster.machine.workflows.graph import NOBODY, Graph
@@ -89,12 +89,27 @@ def would_begin_without(flow: Workflow, place: int, others: Container[int]) -> b
     return fulfilled >= (plan.join or len(plan.after))
 
 
-def is_idle(flow: Workflow, graph: Graph, place: int) -> bool:
+def is_idle(level: int, flow: Workflow, graph: Graph, place: int) -> bool:
     """Whether a step waits for an event or a time that changes nothing any more."""
-    return flow.steps[place].state == RUNNING and _is_forsaken(flow, graph, place)
+    is_unneeded = _is_unneeded if level >= ISOLATION else _is_forsaken
+    return flow.steps[place].state == RUNNING and is_unneeded(flow, graph, place)
+
+
+def _is_unneeded(flow: Workflow, graph: Graph, place: int) -> bool:
+    """Whether all steps that follow this one have started or ended without it.
+
+    The step that stands for an included workflow follows all steps of that workflow, but it needs
+    only the last ones. These are unneeded when the included workflow itself is."""
+    owner = graph.owners[place]
+    if followers := [later for later in graph.followers[place] if later != owner]:
+        return all(flow.steps[later].state != WAITING for later in followers)
+    if owner == NOBODY:
+        return False
+    return flow.steps[owner].state != WAITING or _is_unneeded(flow, graph, owner)
 
 
 def _is_forsaken(flow: Workflow, graph: Graph, place: int) -> bool:
+    """The rule below level ISOLATION, by which an included workflow needs all of its waits."""
     followers = graph.followers[place]
     return bool(followers) and all(
         flow.steps[later].state != WAITING

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import as_data
-from cluster.machine.levels import CORRECTIONS, HOLDS
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
 from cluster.machine.workflows.conditions import STORED, UNSEEN
 from cluster.machine.workflows.graph import Graph
@@ -69,12 +69,14 @@ def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
     return (Verdict.WAIT, "") if fulfilled + waiting >= needed else (Verdict.SKIP, cause)
 
 
-def judge_whole(flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
+def judge_whole(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
     """As `judge`, from level HOLDS on: a workflow inside of another one is skipped whole, and the
     list that a step goes through is there before it begins."""
     for entry in graph.entries.get(place, ()):
-        if flow.steps[entry].state == lifecycle.SKIPPED:
-            return Verdict.SKIP, flow.steps[entry].reason
+        first = flow.steps[entry]
+        # A wait that started and then lost a race is skipped, too, but its workflow goes on.
+        if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= ISOLATION):
+            return Verdict.SKIP, first.reason
     plan = flow.plans[place]
     verdict, cause = judge(flow, plan)
     if verdict is not Verdict.START or plan.each is None:

@@ -12,7 +12,7 @@ from cluster.machine.jobs.ending.outcomes import JobEnd, encode_outcome, outcome
 from cluster.machine.jobs.links.linking import create_later, follow
 from cluster.machine.jobs.links.watchers import RETRY_VETOES, Watcher, on_end, on_purge, on_revival
 from cluster.machine.jobs.storage.groups import JobGroup
-from cluster.machine.levels import CORRECTIONS, HOLDS
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.ending import (
@@ -67,10 +67,15 @@ def advance(
             room -= yield from _judge(state, flow, place, room, effects)
     else:
         room -= yield from _follow(state, flow, moved, room, effects)
-    for place in graph.waits if state.level >= HOLDS else ():
-        if is_idle(flow, graph, place):
-            end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
-            room -= yield from _follow(state, flow, place, room, effects)
+    may_skip = state.level >= HOLDS
+    while may_skip:
+        may_skip = False
+        for place in graph.waits:
+            if is_idle(state.level, flow, graph, place):
+                end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
+                room -= yield from _follow(state, flow, place, room, effects)
+                # That may have ended an included workflow, against which an earlier wait raced.
+                may_skip = state.level >= ISOLATION
     _close(state, flow, effects)
 
 
@@ -106,7 +111,8 @@ def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects
         return 0
     try:
         if state.level >= HOLDS:
-            verdict, cause = judge_whole(flow, state.tables.workflows.graphs[flow.id], place)
+            graph = state.tables.workflows.graphs[flow.id]
+            verdict, cause = judge_whole(state.level, flow, graph, place)
         else:
             verdict, cause = judge(flow, plan)
     except StepError as error:

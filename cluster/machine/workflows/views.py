@@ -14,6 +14,7 @@ from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.handling import BAD, unhandled
 from cluster.machine.workflows.judging import output_of
 from cluster.machine.workflows.keys import stored_key
+from cluster.machine.workflows.progress import items_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 
 
@@ -159,7 +160,7 @@ def _view(state: State, flow: Workflow) -> WorkflowView:
     return WorkflowView(
         flow.id, flow.name, flow.key, _status(flow), _reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
-        [_step(flow, place) for place in range(len(flow.steps))],
+        [_step(state.level, flow, place) for place in range(len(flow.steps))],
     )  # fmt: skip
 
 
@@ -195,7 +196,7 @@ def _reason(state: State, flow: Workflow) -> str:
     return f"step {flow.plans[bad[0]].id} {lifecycle.STATUS[step.state]}: {step.reason}"
 
 
-def _step(flow: Workflow, place: int) -> StepView:
+def _step(level: int, flow: Workflow, place: int) -> StepView:
     plan, step = flow.plans[place], flow.steps[place]
     after = tuple(EdgeView(flow.plans[e.step].id, e.on, e.at_least, e.when) for e in plan.after)
     each = flow.plans[plan.each].id if plan.each is not None else ""
@@ -203,10 +204,21 @@ def _step(flow: Workflow, place: int) -> StepView:
         plan.id, plan.spec.name, plan.spec.queue,
         _step_status(step), _awaits(plan, step) or step.reason,
         after, plan.join or len(after), each, step.job_id, step.started_ms, step.ended_ms,
-        output_of(step) if step.outcome else None, _counts(step) if plan.is_group else None,
+        _output(level, flow, place), _counts(step) if plan.is_group else None,
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
         step.undo_id,
     )  # fmt: skip
+
+
+def _output(level: int, flow: Workflow, place: int) -> bytes | None:
+    """The outcome of a step with `each` is stored only if a later step reads it."""
+    step = flow.steps[place]
+    if step.outcome:
+        return output_of(step)
+    has_run = step.is_over and (step.total or step.state == lifecycle.COMPLETED)
+    if flow.plans[place].is_group and has_run:
+        return bytes(items_output(level, flow, place, step.total - step.completed))
+    return None
 
 
 def _awaits(plan: StepPlan, step: Step) -> str:

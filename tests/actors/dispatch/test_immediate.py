@@ -248,6 +248,20 @@ async def test_a_job_cancelled_in_the_same_entry_is_not_sent() -> None:
     assert (sink.ids(), rig.credit(worker_id)) == ([2], 3)
 
 
+@pytest.mark.parametrize("count", [1, 2, 100])
+@virtual
+async def test_a_job_cancelled_before_it_was_sent_is_not_waited_for(count: int) -> None:
+    """No worker would report its end, so undos and locks would wait for the detector."""
+    rig = await leading()
+    _, sink = await free_worker(rig, count)
+    answer = submit(rig, work(count))
+    rig.proposer.propose(CancelJobs([1]))
+    await answer
+    await asyncio.sleep(0.1)
+    assert assigned_anew(rig)
+    assert (sink.ids(), rig.raft.state.tables.stopping.by_job) == ([*range(2, count + 1)], {})
+
+
 @virtual
 async def test_refusals_give_the_credit_back() -> None:
     rig = await leading()
