@@ -23,7 +23,8 @@ class Events(Resource[SentEvent]):
         self, name: str, payload: Any = UNSET, *, ttl: Duration | None = None
     ) -> SentEvent:
         """Every step that waits for this event returns `payload`, and so does each that begins to
-        wait within `ttl` (a day). The jobs that rules have for it begin once."""
+        wait within `ttl` (a day, at most 90). Durable functions get every event since their job was
+        created. The event takes effect once, also if the request has to be repeated."""
         body = EventRequest(payload)
         if ttl is not None:
             body.ttl_seconds = to_seconds(ttl)
