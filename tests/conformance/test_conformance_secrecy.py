@@ -26,7 +26,7 @@ from conformance_site import ENCRYPTED, Caller, Site
 
 from cluster.actors.payloads import sealing
 from cluster.api.access import guard
-from cluster.machine.events import SendEvent
+from cluster.machine.events import PublishEvent
 
 NAME = "It names something, and the state machine has to compare it."
 NOTE = "Notes are for operators, who may not read payloads."
@@ -153,7 +153,7 @@ async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -
 async def test_a_planted_field_that_is_not_encrypted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(sealing.DECLARED, SendEvent, ())
+    monkeypatch.setitem(sealing.DECLARED, PublishEvent, ())
     assert "POST /v1/events/{name} /payload" in await disk_faults(site, ENCRYPTED, "/v1/events")
 
 
