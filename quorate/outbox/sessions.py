@@ -34,7 +34,8 @@ def executor_of(given: Any) -> Any:
     # The attribute is private before SQLAlchemy 2.1.
     binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
     is_routing = type(session).get_bind is not Session.get_bind
-    if not binds and not is_routing:
+    is_sharded = hasattr(session, "execute_chooser")  # which chooses the shard for any statement
+    if is_sharded or (not binds and not is_routing):
         return session
     bind = _declared_bind(binds)
     if bind is None:

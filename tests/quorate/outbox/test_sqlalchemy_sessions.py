@@ -57,7 +57,17 @@ def routing(two: Two, is_write: Any) -> Any:
     return type("Routing", (orm.Session,), {"get_bind": get_bind})()
 
 
+def sharded(two: Two) -> Any:
+    return pytest.importorskip("sqlalchemy.ext.horizontal_shard").ShardedSession(
+        shards={"shop": two.shop, "other": two.other},
+        shard_chooser=lambda *_, **__: "other",
+        identity_chooser=lambda *_, **__: ["other"],
+        execute_chooser=lambda _: ["shop"],
+    )
+
+
 SESSIONS = {
+    "sharded": sharded,
     "base": lambda two: orm.Session(binds={two.base: two.shop}),
     "base and default": lambda two: orm.Session(two.other, binds={two.base: two.shop}),
     "two bases": lambda two: orm.Session(binds={two.other_base: two.other, two.base: two.shop}),
