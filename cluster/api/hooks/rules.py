@@ -148,16 +148,23 @@ def rules_for(services: Services, event: str) -> list[Rule]:
     return [row for row in table.rows() if row.tenant == tenant and _is_about(row, event)]
 
 
+def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
+    """The rules whose conditions hold for this payload. Always ask this function, because the
+    values in `Rule.when` may be encrypted. Raises KeyMissing."""
+    rows = [*candidates]
+    if not any(row.when for row in rows):
+        return rows
+    # One unreadable number, such as 1e999, must not make all conditions fail.
+    readable = encode_json(lenient_json(payload))
+    return [row for row in rows if not unmet([*decrypted(services, row).when], readable)]
+
+
 async def start_jobs(
     services: Services, fitting: Iterable[Rule], event: str, payload: bytes, key: RequestKey
 ) -> list[str]:
     """The jobs of these rules, in one submission. `key` is that of the event's own request:
     repeated, it starts nothing more. Raises ProblemError, and then nothing has begun."""
-    fitting = [decrypted(services, row) for row in fitting]
-    if any(row.when for row in fitting):
-        # One unreadable number, such as 1e999, must not make all conditions fail.
-        readable = encode_json(lenient_json(payload))
-        fitting = [row for row in fitting if not unmet([*row.when], readable)]
+    fitting = [decrypted(services, row) for row in matching(services, fitting, payload)]
     if not fitting:
         return []
     who, body, groups, keys = WHO.get(), msgspec.Raw(payload), [], []

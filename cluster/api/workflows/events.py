@@ -12,7 +12,7 @@ from cluster.api.access.rights import SUBMIT_JOBS
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.errors import ProblemError, refusal
-from cluster.api.hooks.rules import rules_for, start_jobs, start_late
+from cluster.api.hooks.rules import matching, rules_for, start_jobs, start_late
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.labels import check_label
@@ -33,7 +33,6 @@ from cluster.machine.durable.backlogs import Backlogs
 from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Delivered, DeliveredBefore, Rejected, Result
-from cluster.machine.workflows.conditions import unmet
 from cluster.machine.workflows.events import answered_before, has_room
 from quorate.wire import events as wire
 from quorate.wire.parsing.job_fields import Label
@@ -68,7 +67,7 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
             raise refusal(before)
         return _answer(name, before, before.job_ids)
     rules = rules_for(services, name)
-    starting = [row for row in rules if not unmet([*row.when], payload)]
+    starting = matching(services, rules, payload)
     # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
     # after that, the repetition finds the jobs by its key and delivers the event.
     if starting and key.key not in state.tables.requests:
