@@ -14,11 +14,11 @@ import pytest
 
 if TYPE_CHECKING:
     from .sync import LoopThread
-    from .testing.fake_cluster import SubmittedJob
+    from .testing.fake_cluster import SubmittedJobs
 
 
 @pytest.fixture
-def quorate_submitted() -> Iterator[list[SubmittedJob]]:
+def quorate_submitted() -> Iterator[SubmittedJobs]:
     """The jobs that a test submits, in order; nothing runs."""
     from .testing.everywhere import submitted
 
@@ -27,7 +27,7 @@ def quorate_submitted() -> Iterator[list[SubmittedJob]]:
 
 
 @pytest.fixture
-def quorate_eager() -> Iterator[list[SubmittedJob]]:
+def quorate_eager() -> Iterator[SubmittedJobs]:
     """The same, but each job runs where it is submitted, before `submit` returns."""
     from .testing.everywhere import eager
 

@@ -1,6 +1,6 @@
 """Test kit: run a task as a worker would, without a cluster, or with a real node in this process.
 
-The only module that may import the server, and only when `local_node` is called.
+The only module that may import the server, and only when a test needs a node.
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import UNSET
 
 from .. import payloads
-from ..client import Client
 from ..tasks import Task
 from ..wire.parsing.payload import ABSENT, given
 from .attempt import run_attempt
-from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob
+from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incidents import check_incident
 from .script import Script
 from .simulation import Stuck, mocked  # noqa: F401  (it sees aiohttp before a test mocks it)
@@ -35,7 +34,8 @@ if TYPE_CHECKING:
     from ..durations import Duration
     from .simulation.world import World
 
-__all__ = ["ContextStub", "NotDurable", "Stuck", "check_incident"]  # beside what is defined here
+# Beside what is defined here.
+__all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs", "check_incident"]
 
 R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # below those that systems give to outgoing connections
@@ -124,42 +124,40 @@ def _tell_unused(script: Script, stub: ContextStub, error: Exception | None = No
 
 
 @contextmanager
-def submitted(
-    app: Scheduler, results: Mapping[str, Any] | None = None
-) -> Iterator[list[SubmittedJob]]:
-    """Keeps what is submitted instead of sending it; gives the list of it. Behind a workflow stand
-    the jobs of its first steps.
+def submitted(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[SubmittedJobs]:
+    """Submits to a node in memory that has no worker, and yields the list of its jobs. A workflow
+    is listed before the jobs of its first steps.
 
-    `results`: what jobs of a task shall have returned, by its name."""
+    `results` has what the jobs of a task return, by the task's name. Only those jobs complete."""
     with faked(app, FakeCluster(app, results or {}, runs=False)) as jobs:
         yield jobs
 
 
 @contextmanager
-def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[list[SubmittedJob]]:
-    """Runs each job where and when it is submitted, with its retries and without any pause, and so
-    what follows it, and workflows.
+def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[SubmittedJobs]:
+    """Submits to a node in memory, and runs each job before `submit` returns, with its retries and
+    the jobs that follow from it. Delays and pauses are skipped. Yields the list of jobs, whose
+    `held` and `advance` keep jobs pending and move the node's clock.
 
-    A `submit_sync` runs it in the thread of its caller, which has a test's database transaction."""
+    `submit_sync` runs the job in its caller's thread, inside the test's database transaction."""
     with faked(app, FakeCluster(app, results or {}, runs=True)) as jobs:
         yield jobs
 
 
 @contextmanager
-def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[list[SubmittedJob]]:
-    """The application submits to this one."""
-    client = Client("http://in.memory", follow_members=False)
-    client.has_outbox = False
-    transport = client.transport
-    for owner, name in ((transport, "request"), (transport, "session"), (client, "submit_request")):
-        setattr(owner, name, getattr(cluster, name))
-    before, app.client = app.client, client
-    app.sync_parts = lambda: (client, InlineLoop())  # type: ignore
+def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
+    """Connects the application to this cluster, and closes the cluster afterwards."""
+    before, app.client = app.client, cluster.client
+    sync_parts = vars(app).get("sync_parts")  # of an enclosing block
+    app.sync_parts = lambda: (cluster.client, InlineLoop())  # type: ignore
     try:
         yield cluster.jobs
     finally:
         app.client = before
         del app.sync_parts
+        if sync_parts is not None:
+            app.sync_parts = sync_parts  # type: ignore
+        cluster.close()
 
 
 def free_port() -> int:

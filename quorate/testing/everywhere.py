@@ -4,34 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING, SupportsIndex
+from typing import TYPE_CHECKING
 
 from ..app import MADE, ON_MADE, Scheduler
 from ..worker import Worker
 from . import faked
-from .fake_cluster import FakeCluster, SubmittedJob
+from .fake_cluster import FakeCluster, SubmittedJobs
 
 if TYPE_CHECKING:
     from ..sync import LoopThread
-
-
-class _Shared(list[SubmittedJob]):
-    """The jobs of one application, which are added to those of all."""
-
-    def __init__(self, everywhere: list[SubmittedJob]) -> None:
-        super().__init__()
-        self._everywhere = everywhere
-
-    def append(self, job: SubmittedJob) -> None:
-        super().append(job)
-        self._everywhere.append(job)
-
-    def insert(self, place: SupportsIndex, job: SubmittedJob) -> None:
-        """A workflow stands before the jobs of its first steps."""
-        behind = self[place:][:1]
-        at = self._everywhere.index(behind[0]) if behind else len(self._everywhere)
-        super().insert(place, job)
-        self._everywhere.insert(at, job)
 
 
 @contextmanager
@@ -52,24 +33,22 @@ def _each(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
 
 
 @contextmanager
-def _faked(*, runs: bool) -> Iterator[list[SubmittedJob]]:
-    jobs: list[SubmittedJob] = []
+def _faked(*, runs: bool) -> Iterator[SubmittedJobs]:
+    jobs = SubmittedJobs()
 
     def enter(app: Scheduler, stack: ExitStack) -> None:
-        cluster = FakeCluster(app, {}, runs=runs)
-        cluster.jobs = _Shared(jobs)
-        stack.enter_context(faked(app, cluster))
+        stack.enter_context(faked(app, FakeCluster(app, {}, runs=runs, jobs=jobs)))
 
     with _each(enter):
         yield jobs
 
 
-def submitted() -> AbstractContextManager[list[SubmittedJob]]:
+def submitted() -> AbstractContextManager[SubmittedJobs]:
     """As `quorate.testing.submitted`."""
     return _faked(runs=False)
 
 
-def eager() -> AbstractContextManager[list[SubmittedJob]]:
+def eager() -> AbstractContextManager[SubmittedJobs]:
     """As `quorate.testing.eager`."""
     return _faked(runs=True)
 

@@ -1,40 +1,81 @@
-"""A cluster in memory for tests of code that submits: it keeps what was submitted, and may run it.
+"""The cluster behind `eager` and `submitted`: a real node in memory, and a worker in the test.
 
-Stands in for the HTTP requests of a client, so handles, keys and errors are the real ones.
+The client's requests go to a `MemoryNode`. After each request, the caller acts as the worker: it
+asks the node for one job at a time, runs it and reports the result, until no job is left. A job
+that is submitted by another job runs inside that call to `submit`.
+
+Durable functions are the exception. Their steps, waits and questions stay in memory (`running.py`),
+and the node sees a waiting function as a postponed job.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+import logging
+import re
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from urllib.parse import unquote
 
 import msgspec
 
-from ..batching import Existing, is_new
-from ..errors import QuorateError
-from ..handle import Handle
-from ..transport import Response
-from ..views import FINISHED, EndedJob
+from .. import payloads
+from ..batching import submit_all
+from ..client import Client
+from ..connection.paths import path_of
+from ..durations import Duration, to_seconds
+from ..errors import BatchRefused, QuorateError
+from ..transport import Response, refuse
+from ..views import FINISHED
+from ..wire.locks import TTL_SECONDS_MAX
+from ..wire.many_jobs import TAKES_HEADER
 from ..wire.parsing.origins import split_origin
-from ..wire.parsing.payload import ABSENT, given
 from . import fake_questions
-from .fake_locks import FakeLocks
 from .places import note_submission
-from .running import Run, has_loop
+from .running import Completed, Failed, Outcome, Run, has_loop
 
 if TYPE_CHECKING:
     from ..app import Scheduler
+    from ..handle import Handle
     from ..requests import JobRequest
-    from .fake_workflows import FakeWorkflows
+    from ..wire.frames.from_node import Assignment
+    from .memory_node import MemoryNode
 
 T = TypeVar("T")
+POLL_SECONDS = 0.01  # while another thread or asyncio task of the test does something
+BYTES_MAX = 64 << 20  # the highest limit that a node takes for payloads and outputs
+OUTPUT_BYTES_DEFAULT = 64 << 10
+# The other resources need real workers, real time or several nodes.
+RESOURCES = frozenset(
+    (
+        *("jobs", "dlq", "workflows", "events", "questions", "locks", "limits", "queues", "tasks"),
+        *("rules", "hooks", "templates", "schedules", "calendars", "secrets", "store", "undo"),
+    )
+)
+USE_A_NODE = "use `local_node` or the fixture `quorate_worker`"
+RAN_EARLY = (
+    "job %s has already run, because `eager` skips delays. To keep it pending, submit it inside "
+    "`with jobs.held():`"
+)
+LARGE_OUTPUT = (
+    "job %s (%s) returned %d bytes. On a real cluster it fails, unless its worker has a store for "
+    "large outputs or the nodes have a higher output_max_bytes"
+)
+
+logger = logging.getLogger("quorate.testing")
+# The attempts that the current code runs inside of, outermost first.
+_INSIDE: ContextVar[tuple[Run, ...]] = ContextVar("quorate_eager_inside", default=())
+# True while a request must not run jobs, because its caller runs them afterwards.
+_DEFERRED: ContextVar[bool] = ContextVar("quorate_eager_deferred", default=False)
 
 
 class SubmittedJob(msgspec.Struct, kw_only=True):
-    """A job as it was submitted; `options` are named as over HTTP (`delay_seconds`)."""
+    """A job or a workflow. `options` are those of its request, named as in the HTTP API
+    (`delay_seconds`). The other fields follow the job as it changes."""
 
     id: str
     name: str
@@ -47,15 +88,45 @@ class SubmittedJob(msgspec.Struct, kw_only=True):
     error_message: str | None = None
 
     def view(self) -> dict[str, Any]:
-        """As the API shows it."""
+        """These fields under the names that the API uses."""
         fields = {name: getattr(self, name) for name in self.__struct_fields__}
         key = self.options.get("unique_key")
         queue = self.options.get("queue", "default")
         return {**fields, "job_id": self.id, "unique_key": key, "queue": queue}
 
 
+class SubmittedJobs(list[SubmittedJob]):
+    """The jobs and workflows of a test, oldest first, and the controls of its worker and clock."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.clusters: list[FakeCluster] = []
+        self.holds = 0
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Inside the block, no job starts and no delay is skipped, as if all workers were busy. At
+        its end the waiting jobs run, in the order that a node would choose."""
+        self.holds += 1
+        try:
+            yield
+        finally:
+            self.holds -= 1
+        for cluster in self.clusters:
+            cluster.work_here()
+
+    def advance(self, duration: Duration) -> None:
+        """Moves the cluster's clock forward. Jobs, keys and events expire, waits time out, rate
+        limits refill and schedules fire. The test's own clock does not move."""
+        seconds = to_seconds(duration)
+        if seconds < 0:
+            raise ValueError(f"advance() moves the clock forward only, but got {duration!r}")
+        for cluster in self.clusters:
+            cluster.advance(round(seconds * 1000))
+
+
 class InlineLoop:
-    """In place of the thread of blocking calls: everything is in memory, and over at once."""
+    """Replaces the thread that serves blocking calls, so that jobs run in the caller's thread."""
 
     is_alive = True
 
@@ -63,250 +134,534 @@ class InlineLoop:
         if not has_loop():
             return asyncio.run(work)
         with ThreadPoolExecutor(1) as other:  # an async test that calls blocking code
-            return other.submit(asyncio.run, work).result()
+            return other.submit(copy_context().run, asyncio.run, work).result()
 
     def stop(self) -> None:
-        """Nothing goes on."""
+        """There is no thread to stop."""
+
+
+class DirectSubmitter:
+    """Sends each job from its caller's asyncio task, instead of gathering jobs in another one."""
+
+    def __init__(self, client: Client) -> None:
+        self._transport = client.transport
+
+    def get(self) -> DirectSubmitter:
+        return self
+
+    async def submit(self, request: JobRequest) -> str:
+        try:
+            (job_id,) = await submit_all(self._transport, [request])
+        except BatchRefused as refused:
+            raise refused.errors[0] from None
+        return job_id
 
 
 class FakeCluster:
-    """`results`: what jobs of a task return without being run, by its name."""
+    """`results` has what the jobs of a task return without being run, by the task's name. Other
+    jobs run only if `runs` is true. The node starts with the first request."""
 
-    def __init__(self, app: Scheduler, results: Mapping[str, Any], *, runs: bool) -> None:
-        self.jobs: list[SubmittedJob] = []
+    def __init__(
+        self,
+        app: Scheduler,
+        results: Mapping[str, Any],
+        *,
+        runs: bool,
+        jobs: SubmittedJobs | None = None,
+    ) -> None:
+        self.jobs = SubmittedJobs() if jobs is None else jobs
+        self.jobs.clusters.append(self)
         self._app = app
         self._results = results
-        self._runs = runs
-        self._next_id = 1
-        self._running: dict[str, Run] = {}  # by the id of the job
-        self._later: dict[str, bytes] = {}  # payloads of jobs that wait for others
-        self._flows: FakeWorkflows | None = None
-        self._locks = FakeLocks()
+        self._runs_tasks = runs
+        # Large values go to the node itself, so that a test never writes to the real store.
+        self._has_store = bool(app.client.large_outputs.address)
+        self._lock = threading.RLock()  # guards the node and what follows; not held while jobs run
+        self._started: MemoryNode | None = None
+        self._is_closed = False
+        self._offered: tuple[str, ...] = ()
+        self._declared = (0, 0, 0)
+        self._known: dict[int, SubmittedJob] = {}
+        self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_known`.
+        self._pending: dict[int, None] = {}  # unfinished jobs
+        self._workflows: dict[int, None] = {}
+        self._runs: dict[int, Run] = {}  # of jobs that have started and may run again
+        self._active: dict[Run, int] = {}  # attempts in progress, with the next id at their start
+        self._backlog: list[Assignment] = []  # assigned while an inner call looked for newer jobs
+        self._events: dict[str, tuple[int, str, Any]] = {}  # by request: next id, name and payload
+        self._fences: dict[bytes, int] = {}
+        self._ran_early: set[int] = set()
+        self._cancelled_late: set[int] = set()
+        self.client = self._connect()
 
-    def submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
-        """In place of `Client.submit_request`. Code without an event loop has its job run in its
-        own thread: only there it finds the database transaction of its test."""
-        accepting = self._accept(_submitted(request.to_json()))
+    def _connect(self) -> Client:
+        client = Client("http://in.memory", follow_members=False, large_outputs="")
+        client.has_outbox = False
+        replaced = (
+            (client.transport, "_ask", self._ask),
+            (client.transport, "session", self._refuse_stream),
+            (client, "submit_request", self._submit_request),
+            (client, "submit_many", self._submit_many),
+            (client, "_submitters", DirectSubmitter(client)),
+        )
+        for owner, name, value in replaced:
+            setattr(owner, name, value)
+        return client
+
+    @property
+    def _node(self) -> MemoryNode:
+        with self._lock:
+            if self._is_closed:
+                raise QuorateError(
+                    "the in-memory cluster has ended: use handles inside the `with` block of "
+                    "`eager` or `submitted`"
+                )
+            if self._started is None:
+                from .memory_node import MemoryNode  # importing the server takes about a second
+
+                limits = {"output_max_bytes": BYTES_MAX}
+                if self._has_store:
+                    limits |= {"payload_max_bytes": BYTES_MAX, "request_max_bytes": 2 * BYTES_MAX}
+                self._started = MemoryNode(**limits)
+            return self._started
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self.jobs.clusters.remove(self)
+            if self._started is not None:
+                self._started.close()
+                self._started = None
+
+    # -- the client ------------------------------------------------------------------------------
+
+    def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
+        """A caller without an event loop runs the job here, outside of any loop, because the
+        database transaction of its test is bound to its thread and context."""
+        _note_submissions([request])
+        submitting = Client.submit_request(self.client, request)
         if has_loop():
-            return self._handle(accepting)
-        try:
-            accepting.send(None)
-        except StopIteration as end:
-            return self._handle(_known(end.value))
-        raise AssertionError("nothing waits here without an event loop")
+            return submitting
+        handle = _without_jobs(submitting)
+        self.work_here()
+        return _ready(handle)
 
-    async def _handle(self, accepting: Coroutine[Any, Any, str]) -> Handle[Any]:
-        job_id = await accepting
-        return Handle(self._app.client, job_id, is_new=is_new(job_id))
+    def _submit_many(self, requests: Sequence[JobRequest]) -> Coroutine[Any, Any, Any]:
+        _note_submissions(requests)
+        return Client.submit_many(self.client, requests)
 
-    def session(self) -> NoReturn:
-        """In place of `Transport.session`, for what is no single request."""
+    def _refuse_stream(self) -> NoReturn:
         raise QuorateError("the cluster in memory streams nothing: use `local_node`")
 
-    async def request(
-        self, method: str, path: str, body: bytes | None = None, **more: Any
+    async def _ask(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        *,
+        body: bytes | None,
+        query: Mapping[str, Any],
+        head: Mapping[str, str],
+        timeout: object,
     ) -> Response:
-        """In place of `Transport.request`."""
-        _, _, noun, *parts = [unquote(part) for part in path.split("/")]
-        match (method, noun, parts):
-            case "POST", "jobs", ["batch"]:
-                return _answer(await self._batch(_items_of(body or b"[]")))
-            case "GET", "jobs", [job_id]:
-                return _answer(self._ended(job_id).view())
-            case "POST", "jobs", [job_id, "cancel"]:
-                job = self._find(job_id)
-                job.status = "cancelled"
-                return _answer(job.view())
-            case "PUT", "jobs", [_, "waits"]:
-                return _answer(None)
-            case "POST", "events", [name]:
-                return _answer(await self._send_event(name, body or b""))
-            case "GET", "questions", []:
-                return _answer({"items": [*fake_questions.views(self._running.values())]})
-            case "GET", "questions", [question_id]:
-                return _answer(fake_questions.view(self._running.values(), question_id))
-            case "POST", "questions", [question_id, "answer"]:
-                runs = [*self._running.values()]
-                run, view = fake_questions.answer(runs, question_id, body or b"")
-                await self._go_on(run)
-                return _answer(view)
-            case _, "workflows", _:
-                waits = bool((more.get("params") or {}).get("wait"))
-                found = await self._workflows(method, noun, parts, body or b"", waits=waits)
-                return _answer(found)
-            case _, "locks", [name]:
-                return _answer(await self._locks.request(method, name, body, more.get("params")))
-        raise QuorateError(f"the cluster in memory knows no {method} {path}: use `local_node`")
+        """Replaces one HTTP exchange of the client's transport."""
+        parts = [unquote(part) for part in path.split("/")[2:]]
+        _require_supported(method, path, parts, body or b"")
+        await self._declare()
+        query = dict(query)
+        waits = method == "GET" and float(query.pop("wait", 0)) > 0
 
-    def _find(self, job_id: str) -> SubmittedJob:
-        for job in self.jobs:
-            if job.id == job_id:
+        def send(body: bytes | None = body) -> Response:
+            return self._send(method, path, parts, query, head, body or b"")
+
+        match method, parts:
+            case "GET", ["jobs" | "workflows", _, *_] if waits:
+                response = await self._wait(parts[0], parts[1], send)
+            case "POST" | "PUT", ["locks", name]:
+                response = await self._take_lock(name, body or b"", send)
+            case _, ["locks", *_]:
+                response = self._count_fences(send())
+            case "POST", ["events", name]:
+                response = self._deliver(name, body or b"", head, send())
+            case _, ["questions", *rest]:
+                response = fake_questions.respond([*self._runs.values()], rest, body or b"", send)
+            case _, ["jobs", job_id, *rest] if job_id.isdecimal():
+                response = self._allow_for_skipped_delay(int(job_id), method, rest, send())
+            case _:
+                response = send()
+        if response.status >= 400:
+            raise refuse(response)
+        if method != "GET" and not _DEFERRED.get():
+            await self._work()
+            if parts[0] == "workflows":  # the answer shows how far the workflow has come
+                now = self._get("workflows", response.json()["id"])
+                return response._replace(body=now.body)
+        return response
+
+    def _get(self, *parts: str) -> Response:
+        return self._send("GET", path_of(*parts), [*parts], {}, {}, b"")
+
+    def _send(
+        self,
+        method: str,
+        path: str,
+        parts: list[str],
+        query: Mapping[str, Any],
+        head: Mapping[str, str],
+        body: bytes,
+    ) -> Response:
+        with self._lock:
+            node = self._node
+            response = node.call(node.request(method, path, query, head, body))
+            # Without this header the client sends every batch as a plain list of requests.
+            headers = {name: v for name, v in response.headers.items() if name != TAKES_HEADER}
+            requests = _requests_by_id(method, parts, body, response)
+            changes_jobs = method != "GET" and not requests and parts[0] != "locks"
+            self._refresh([*self._known] if changes_jobs else requests, requests)
+            return response._replace(headers=headers)
+
+    async def _declare(self) -> None:
+        """Tells the node what a worker would tell it, also of tasks that are defined later."""
+        app = self._app
+        declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
+        with self._lock:
+            if declared == self._declared:
+                return
+            self._declared = declared
+            self._offered = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
+            self._node.call(self._node.offer(self._offered))
+        from .declaring import declare
+
+        token = _DEFERRED.set(True)
+        try:
+            await declare(app, self.client)
+        finally:
+            _DEFERRED.reset(token)
+
+    # -- requests that need more than the node ---------------------------------------------------
+
+    async def _wait(self, resource: str, wanted: str, send: Callable[[], Response]) -> Response:
+        """Answers a request that waits for the end of a job or workflow. Raises QuorateError if
+        nothing in the test can bring that end about."""
+        found = self._known.get(int(wanted)) if wanted.isdecimal() else None
+        if found is None:
+            return send()
+        await self._work(until=lambda: found.status in FINISHED)
+        response = send()
+        if found.status in FINISHED or response.status >= 400:
+            return self._allow_for_skipped_delay(int(wanted), "GET", [], response)
+        if self._active.keys() - _INSIDE.get():
+            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            return response
+        if resource == "jobs":
+            raise QuorateError(f"job {found.id} ({found.name}) {self._obstacle(found)}")
+        steps = [step for step in response.json()["steps"] if step["status"] == "running"]
+        reasons = "; ".join(f"{step['id']} waits: {self._step_obstacle(step)}" for step in steps)
+        raise QuorateError(f"workflow {wanted} is not over: {reasons or f'it is {found.status}'}")
+
+    def _step_obstacle(self, step: Mapping[str, Any]) -> str:
+        job = self._known.get(int(step.get("job_id") or 0))
+        return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
+
+    def _obstacle(self, job: SubmittedJob) -> str:
+        """Why a job does not end, as the rest of a sentence about it."""
+        run = self._runs.get(int(job.id))
+        if run is not None and run.is_away:
+            return (
+                f"waits for {run.waits_for}: bring it with `app.client.events.send` or "
+                "`app.client.questions.answer`, or let the wait time out with `jobs.advance`"
+            )
+        if run is not None and run.is_parked:
+            return f"was put off {job.attempt} times: what it waits for does not come in this test"
+        if job.name not in self._offered and not self._runs_tasks:
+            return "was only kept: use `eager`, or say what it returns with `results`"
+        if job.name not in self._offered:
+            return (
+                "was only kept, because the application has no task of this name: say what it "
+                f"returns with `results`, or {USE_A_NODE}"
+            )
+        if self.jobs.holds:
+            return "cannot start inside `with jobs.held():`. Wait for it after that block"
+        why = self._get("jobs", job.id, "why").json()["explanation"]
+        return f"cannot end in this test: {why}. Time passes only with `jobs.advance`"
+
+    async def _take_lock(
+        self, name: str, body: bytes, send: Callable[[bytes], Response]
+    ) -> Response:
+        """A blocking `with app.lock()` has no thread here that could renew the lock, so a lock
+        lasts as long as a node allows. Waiting for a lock is done by polling."""
+        asked = msgspec.json.decode(body)
+        wait_seconds = asked.pop("wait_seconds", 0)
+        if 0 < asked.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
+            asked["ttl_seconds"] = TTL_SECONDS_MAX
+        loop = asyncio.get_running_loop()
+        give_up_at = loop.time() + wait_seconds
+        while (response := send(msgspec.json.encode(asked))).status == 409:
+            if loop.time() >= give_up_at:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        return self._count_fences(response)
+
+    def _count_fences(self, response: Response) -> Response:
+        """Renumbers fencing tokens as 1, 2, 3, so that a test can predict them."""
+
+        def counted(found: re.Match[bytes]) -> bytes:
+            return b"%d" % self._fences.setdefault(found[0], len(self._fences) + 1)
+
+        return response._replace(body=_FENCE.sub(counted, response.body))
+
+    def _deliver(
+        self, name: str, body: bytes, head: Mapping[str, str], response: Response
+    ) -> Response:
+        """Passes an event that the node has accepted on to durable functions."""
+        request_key = head["Idempotency-Key"]
+        if response.status >= 400 or request_key in self._events:
+            return response
+        payload = _fields_of(body or b"{}").get("payload")
+        self._events[request_key] = self._node.state.next_job_id, name, payload
+        woken = sum(run.hear(name, payload) for run in [*self._runs.values()])
+        answer = response.json()
+        answer["delivered"] += woken
+        return response._replace(body=msgspec.json.encode(answer))
+
+    def _allow_for_skipped_delay(
+        self, job_id: int, method: str, rest: list[str], response: Response
+    ) -> Response:
+        """On a real node a delayed job would still be pending. Cancelling it therefore succeeds,
+        with a warning, and other refusals say why the job has ended."""
+        if job_id not in self._ran_early or self._known[job_id].status not in FINISHED:
+            return response
+        if response.status == 409 and rest == ["cancel"] and job_id not in self._cancelled_late:
+            logger.warning(RAN_EARLY, job_id)
+            self._cancelled_late.add(job_id)
+            self._known[job_id].status = "cancelled"
+            response = self._get("jobs", str(job_id))
+        elif response.status == 409 and method == "PATCH":
+            problem = {**response.json(), "detail": RAN_EARLY % job_id}
+            return response._replace(body=msgspec.json.encode(problem))
+        elif rest:
+            return response
+        if job_id in self._cancelled_late and response.status == 200:
+            view = {**response.json(), "status": "cancelled"}
+            return response._replace(body=msgspec.json.encode(view))
+        return response
+
+    # -- the list of jobs ------------------------------------------------------------------------
+
+    def _refresh(
+        self, changed: Iterable[int] = (), requests: Mapping[int, dict[str, Any]] = {}
+    ) -> None:
+        """Brings the list up to date with these jobs, and with those that are new or have ended."""
+        node = self._node
+        new = range(self._next_id, node.state.next_job_id)
+        self._next_id = new.stop
+        job_ids = sorted({*changed, *new, *node.ended} - self._cancelled_late)
+        node.ended.clear()
+        views = {view.id: view for view in node.call(node.views(job_ids))} if job_ids else {}
+        for job_id in job_ids:
+            if (view := views.get(job_id)) is not None:
+                spec = view.spec
+                usual = {"queue": spec.queue, "max_retries": spec.max_retries, "tags": [*spec.tags]}
+                self._update(self._listed(job_id, spec.name, requests.get(job_id, usual)), view)
+            elif (workflow := node.workflow(job_id)) is not None:
+                self._listed(job_id, workflow[0], requests.get(job_id, {}))
+                self._workflows[job_id] = None
+        for workflow_id in [*self._workflows]:
+            workflow = node.workflow(workflow_id)
+            if workflow is not None:
+                self._known[workflow_id].status = workflow[1]
+            if workflow is None or workflow[1] in FINISHED:
+                del self._workflows[workflow_id]
+        stopped, node.inbox.stopped = {*node.inbox.stopped}, []
+        for run in self._active:
+            if (run.assignment.job_id, run.assignment.attempt) in stopped:
+                run.stop()
+        for job in [job for job in self._backlog if (job.job_id, job.attempt) in stopped]:
+            self._backlog.remove(job)
+            node.call(node.release(job))
+            self._refresh()
+
+    def _listed(self, job_id: int, name: str, options: dict[str, Any]) -> SubmittedJob:
+        if job_id not in self._known:
+            self._known[job_id] = SubmittedJob(id=str(job_id), name=name, options=options)
+            self.jobs.append(self._known[job_id])
+        return self._known[job_id]
+
+    def _update(self, job: SubmittedJob, view: Any) -> None:
+        from cluster.machine.jobs.lifecycle import STATUS
+
+        job.status, job.attempt = STATUS[view.state], view.attempt
+        job.payload = msgspec.json.decode(split_origin(view.payload)[0] or b"null")
+        job.error_type, job.error_message = view.error_type or None, view.error_message or None
+        if job.status == "completed":
+            job.error_type = job.error_message = None
+            job.output = self._results.get(job.name, msgspec.json.decode(view.output or b"null"))
+        if job.status not in FINISHED:
+            self._pending[view.id] = None
+            return
+        self._pending.pop(view.id, None)
+        if job.status == "failed" and view.id in self._runs:
+            self._runs[view.id].end()  # a retry of the dead letter keeps its completed steps
+        else:
+            self._runs.pop(view.id, None)
+
+    # -- the worker ------------------------------------------------------------------------------
+
+    def work_here(self, *, skips: bool = True) -> None:
+        """Runs the jobs that can run, for a caller that does not await."""
+        if self._started is None or self.jobs.holds:
+            return
+        work = self._work(skips=skips)
+        if has_loop():
+            InlineLoop().run(work)
+            return
+        with suppress(StopIteration):
+            work.send(None)
+            raise AssertionError("a job awaited something outside of its own event loop")
+
+    def advance(self, duration_ms: int) -> None:
+        """Moves the clock from timer to timer, so that things happen in their order."""
+        if self._started is None:
+            return
+        node = self._node
+        end_ms = node.raft.now_ms + duration_ms
+        while (now_ms := node.raft.now_ms) < end_ms:
+            with self._lock:
+                next_ms = max(node.next_timer_ms() or end_ms, now_ms + 1)
+                node.call(node.move_clock(min(next_ms, end_ms)))
+                self._refresh()
+            self.work_here(skips=False)
+        self.work_here()
+
+    async def _work(self, until: Callable[[], bool] | None = None, *, skips: bool = True) -> None:
+        """Inside a job, only jobs that are newer than its attempt run, unless the job waits `until`
+        something else has ended. Otherwise a batch of jobs that each submit another one would run
+        inside each other, and overflow the stack."""
+        inside = [self._active.get(run, 0) for run in _INSIDE.get()]
+        first_id = max(inside, default=0) if until is None else 0
+        while not self.jobs.holds and not (until is not None and until()):
+            with self._lock:
+                job = self._next(first_id, skips)
+            if job is None:
+                return
+            await self._attempt(job)
+
+    def _next(self, first_id: int, skips: bool) -> Assignment | None:
+        """The next job with this id or a higher one. If none is ready, a delay is skipped."""
+        node, tried = self._node, set[int]()
+        for job in self._backlog:
+            if job.job_id >= first_id:
+                self._backlog.remove(job)
                 return job
-        raise QuorateError(f"no job has the id {job_id}")
+        while True:
+            ours = [
+                job_id
+                for job_id in (self._pending if self._offered else ())
+                if job_id >= first_id and self._known[job_id].name in self._offered
+            ]
+            while ours and (taken := node.take(ours)) is not None:
+                self._refresh([taken.job_id])
+                if taken.job_id >= first_id:
+                    return taken
+                self._backlog.append(taken)
+            self._refresh()
+            if not skips:
+                return None
+            parked = {job_id for job_id, run in self._runs.items() if run.is_parked}
+            if delayed := node.delayed(n for n in ours if n not in parked and n not in tried):
+                tried.update(delayed)
+                self._ran_early.update(n for n in delayed if not self._known[n].attempt)
+                node.call(node.make_due(delayed))
+            elif not node.call(node.skip_sleep([n for n in self._workflows if n >= first_id])):
+                return None
+            self._refresh()
 
-    def _ended(self, job_id: str) -> SubmittedJob:
-        job = self._find(job_id)
-        if job.status in FINISHED:
-            return job
-        if (run := self._running.get(job_id)) is not None and run.is_away:
-            raise QuorateError(
-                f"job {job.id} ({job.name}) waits for {run.waits_for}: bring it with "
-                "`app.client.events.send` or `app.client.questions.answer`, or say with `run_task` "
-                "that nothing comes"
-            )
-        if job.attempt:
-            raise QuorateError(
-                f"job {job.id} ({job.name}) was put off {job.attempt} times: what it waits for "
-                "does not come in this test"
-            )
+    async def _attempt(self, job: Assignment) -> None:
+        outcome: Outcome = None
+        try:
+            if job.name in self._results:
+                outcome = Completed(payloads.encode_result(self._results[job.name]), None)
+            else:
+                outcome = await self._run(job)
+        finally:  # also when the test is interrupted, or a task calls `pytest.fail`
+            self._report(job, outcome)
+
+    async def _run(self, job: Assignment) -> Outcome:
+        run = self._runs.get(job.job_id)
+        if run is None or run.assignment.payload != job.payload:
+            events = [(name, p) for sent, name, p in self._events.values() if job.job_id < sent]
+            run = self._runs[job.job_id] = Run(self._app.tasks[job.name], job, events)
+        run.assignment, self._active[run] = job, self._next_id
+        token = _INSIDE.set((*_INSIDE.get(), run))
+        try:
+            return await run.attempt()
+        finally:
+            _INSIDE.reset(token)
+            del self._active[run]
+
+    def _report(self, job: Assignment, outcome: Outcome) -> None:
+        with self._lock:
+            if self._is_closed:
+                return
+            node = self._node
+            if isinstance(outcome, Completed):
+                if len(outcome.output) > OUTPUT_BYTES_DEFAULT and not self._has_store:
+                    logger.warning(LARGE_OUTPUT, job.job_id, job.name, len(outcome.output))
+                node.call(node.complete(job, *outcome))
+            elif isinstance(outcome, Failed):
+                node.call(node.fail(job, *outcome))
+            else:
+                node.call(node.release(job))
+            self._refresh([job.job_id])
+
+
+_FENCE = re.compile(rb'(?<="fence":)[1-9][0-9]*')
+_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def _require_supported(method: str, path: str, parts: list[str], body: bytes) -> None:
+    if not parts or parts[0] not in RESOURCES:
+        raise QuorateError(f"the in-memory cluster does not support {method} {path}: {USE_A_NODE}")
+    repeats = parts[-1] in ("retry", "clone", "replay") and body
+    if parts[::2] == ["jobs", "steps"] or (repeats and msgspec.json.decode(body).get("from_step")):
         raise QuorateError(
-            f"job {job.id} ({job.name}) was only kept, so it has no end: use `eager`, or say what "
-            "it returns with `results`"
+            "the in-memory cluster cannot list the steps of a durable function or repeat it from "
+            f"a step: {USE_A_NODE}"
         )
 
-    # -- jobs ------------------------------------------------------------------------------------
 
-    async def _batch(self, requests: list[bytes]) -> dict[str, Any]:
-        ids = [await self._accept(_submitted(request)) for request in requests]
-        existing = [place for place, job_id in enumerate(ids) if not is_new(job_id)]
-        return {"ids": [*map(str, ids)], "errors": [], "existing": existing}
-
-    async def _accept(self, fields: dict[str, msgspec.Raw]) -> str:
-        raw = fields.pop("payload", None)
-        options = {name: msgspec.json.decode(value) for name, value in fields.items()}
-        options.pop("traceparent", None)  # nothing that a test asks for
-        name, key = options.pop("name"), options.get("unique_key")
-        for job in self.jobs:
-            if key and job.name == name and job.options.get("unique_key") == key:
-                return Existing(job.id)
-        job_id, self._next_id = self._next_id, self._next_id + 1
-        payload = ABSENT if raw is None else given(bytes(raw))
-        job = await self._work(job_id, name, payload, options)
-        return job.id
-
-    async def _work(
-        self, job_id: int, name: str, raw: bytes, options: Mapping[str, Any]
-    ) -> SubmittedJob:
-        """Keeps the job, and has it done if that is wanted."""
-        raw, _ = split_origin(raw)
-        payload = msgspec.json.decode(raw)
-        job = SubmittedJob(id=str(job_id), name=name, payload=payload, options={**options})
-        self.jobs.append(job)
-        await self._begin(job, raw)
-        return job
-
-    async def _begin(self, job: SubmittedJob, raw: bytes) -> None:
-        """Unless it waits for others."""
-        task = self._app.tasks.get(job.name)
-        before = [self._find(str(each)) for each in job.options.get("depends_on", ())]
-        if any(each.status in FINISHED and each.status != "completed" for each in before):
-            job.status = "skipped"
-        elif any(each.status not in FINISHED for each in before):
-            self._later[job.id] = raw
-            return
-        elif job.name in self._results:
-            job.status, job.output = "completed", self._results[job.name]
-        elif self._runs and task is not None:
-            run = self._running[job.id] = Run(task, job, raw)
-            await run.go_on()
-            if job.status in FINISHED:
-                del self._running[job.id]
-        await self._follow(job)
-
-    async def _send_event(self, name: str, body: bytes) -> dict[str, Any]:
-        """To steps of workflows and to functions, which go on with it here."""
-        flows = self._flows_now()
-        payload = flows.payload_of(body)
-        told = [run for run in [*self._running.values()] if run.hear(name, payload)]
-        for run in told:
-            await self._go_on(run)
-        answer = await flows.send_event(name, body)
-        self._look_at(flows)
-        return {**answer, "delivered": answer["delivered"] + len(told)}
-
-    async def _go_on(self, run: Run) -> None:
-        job = run.job
-        if run.is_away:
-            await run.go_on()
-        if job.status not in FINISHED:
-            return
-        del self._running[job.id]
-        await self._follow(job)
-        if self._flows is not None:
-            await self._flows.end(job)
-        for job_id, raw in [*self._later.items()]:
-            del self._later[job_id]
-            await self._begin(self._find(job_id), raw)
-
-    async def _follow(self, job: SubmittedJob) -> None:
-        """Submits what `on_success` or `on_failure` name."""
-        told = "on_success" if job.status == "completed" else "on_failure"
-        if job.status not in FINISHED or (follower := job.options.get(told)) is None:
-            return
-        ended = {name: job.view()[name] for name in EndedJob.__struct_fields__}
-        fields = {**follower, "payload": {**(follower.get("payload") or {}), "job": ended}}
-        await self._accept(_fields_of(msgspec.json.encode(fields)))
-
-    # -- workflows -------------------------------------------------------------------------------
-
-    async def _workflows(
-        self, method: str, noun: str, parts: list[str], body: bytes, *, waits: bool
-    ) -> Any:
-        flows, place = self._flows_now(), len(self.jobs)
-        match (method, noun, parts):
-            case "POST", "workflows", []:
-                request, view = await flows.submit(body)
-                options = msgspec.json.decode(body)
-                if not any(job.id == view.id for job in self.jobs):
-                    kept = SubmittedJob(id=view.id, name=request.name, options=options)
-                    self.jobs.insert(place, kept)
-                found: Any = view
-            case "GET", "workflows", [workflow_id]:
-                found = flows.view(workflow_id)
-                if waits and found.status in ("running", "paused"):
-                    raise QuorateError(flows.why_not_over(workflow_id))
-            case "POST", "workflows", [workflow_id, verb]:
-                found = await flows.act(workflow_id, verb, body)
-            case _:
-                raise QuorateError(f"the cluster in memory lists no {noun}: use `local_node`")
-        self._look_at(flows)
-        return found
-
-    def _flows_now(self) -> FakeWorkflows:
-        if self._flows is None:
-            from .fake_workflows import FakeWorkflows  # with parts of a node, so it takes a while
-
-            self._flows = FakeWorkflows(self._work, lambda number: self._find(str(number)).output)
-        self._flows.next_id = max(self._flows.next_id, self._next_id)
-        return self._flows
-
-    def _look_at(self, flows: FakeWorkflows) -> None:
-        """What has become of them."""
-        self._next_id = max(flows.next_id, self._next_id)
-        for job in self.jobs:
-            if "steps" in job.options:
-                job.status = flows.view(job.id).status
+def _requests_by_id(
+    method: str, parts: list[str], body: bytes, response: Response
+) -> dict[int, dict[str, Any]]:
+    """The options of each job or workflow that a request has submitted."""
+    if method != "POST" or response.status >= 400:
+        return {}
+    if parts == ["workflows"]:
+        return {int(response.json()["id"]): msgspec.json.decode(body)}
+    if parts != ["jobs", "batch"] or not body.startswith(b"["):
+        return {}
+    found: dict[int, dict[str, Any]] = {}
+    for job_id, request in zip(response.json()["ids"], msgspec.json.decode(body), strict=True):
+        if job_id is not None:
+            others = request.keys() - {"name", "payload", "traceparent"}
+            found.setdefault(int(job_id), {name: request[name] for name in others})
+    return found
 
 
-_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_raws_of = msgspec.json.Decoder(list[msgspec.Raw]).decode
+def _note_submissions(requests: Iterable[JobRequest]) -> None:
+    """For `survives_interruptions`, which reports jobs without a key that a replay would repeat."""
+    for request in requests:
+        if request.unique_key is None:
+            note_submission(request.name)
 
 
-def _submitted(request: bytes) -> dict[str, msgspec.Raw]:
-    """By the code that runs here."""
-    fields = _fields_of(request)
-    if "unique_key" not in fields:
-        note_submission(msgspec.json.decode(fields["name"]))
-    return fields
+def _without_jobs(work: Coroutine[Any, Any, T]) -> T:
+    token = _DEFERRED.set(True)
+    try:
+        return asyncio.run(work)
+    finally:
+        _DEFERRED.reset(token)
 
 
-def _items_of(body: bytes) -> list[bytes]:
-    return [bytes(item) for item in _raws_of(body)]
-
-
-async def _known(job_id: str) -> str:
-    return job_id
-
-
-def _answer(value: Any) -> Response:
-    return Response(200, {}, msgspec.json.encode(value))
+async def _ready(value: T) -> T:
+    return value

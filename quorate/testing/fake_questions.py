@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..errors import NotFound, ValidationError
+from ..errors import ValidationError
+from ..transport import Response
 from ..wire.answer_schema import misfit
 from ..wire.questions import AnswerRequest, QuestionView
 
@@ -20,24 +21,37 @@ def views(runs: Iterable[Run]) -> Iterator[QuestionView]:
     for run in runs:
         for number, asked in run.questions.items():
             yield QuestionView(
-                f"{run.job.id}-{number}", asked.text, asked.note, asked.schema, to=asked.to,
-                job_id=run.job.id, queue=run.job.options.get("queue", "default"),
+                f"{run.assignment.job_id}-{number}", asked.text, asked.note, asked.schema,
+                to=asked.to, job_id=str(run.assignment.job_id), queue=run.assignment.queue,
             )  # fmt: skip
 
 
-def view(runs: Iterable[Run], question_id: str) -> QuestionView:
-    for found in views(runs):
-        if found.id == question_id:
-            return found
-    raise NotFound(f"no open question has the id {question_id}")
+def respond(
+    runs: Sequence[Run], rest: list[str], body: bytes, ask_node: Callable[[], Response]
+) -> Response:
+    """Answers a request to /v1/questions; `rest` is the rest of its path. The node knows only the
+    questions of workflows."""
+    asked = {view.id: view for view in views(runs)}
+    if not rest:
+        response = ask_node()
+        if response.status >= 400:
+            return response
+        page = response.json()
+        return _json({**page, "items": [*asked.values(), *page["items"]]})
+    if rest[0] not in asked:
+        return ask_node()
+    return _json(_answer(runs, asked[rest[0]], body) if rest[1:] else asked[rest[0]])
 
 
-def answer(runs: Iterable[Run], question_id: str, body: bytes) -> tuple[Run, QuestionView]:
-    """Whose function goes on with it."""
-    found, said = view(runs, question_id), msgspec.json.decode(body, type=AnswerRequest)
+def _answer(runs: Iterable[Run], found: QuestionView, body: bytes) -> QuestionView:
+    said = msgspec.json.decode(body, type=AnswerRequest)
     schema: Any = msgspec.json.decode(msgspec.json.encode(found.schema))
     if (wrong := misfit(schema, msgspec.json.decode(said.value))) is not None:
         raise ValidationError(f"value{wrong.pointer}: {wrong.text}")
-    run = next(run for run in runs if run.job.id == found.job_id)
-    run.answer(int(question_id.rpartition("-")[2]), said.value)
-    return run, msgspec.structs.replace(found, status="answered", answered_by="test")
+    run = next(run for run in runs if str(run.assignment.job_id) == found.job_id)
+    run.answer(int(found.id.rpartition("-")[2]), said.value)
+    return msgspec.structs.replace(found, status="answered", answered_by="test")
+
+
+def _json(value: Any) -> Response:
+    return Response(200, {}, msgspec.json.encode(value))

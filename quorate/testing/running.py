@@ -1,21 +1,23 @@
-"""Runs a job where it was submitted, with all its attempts and without the pauses between them."""
+"""Runs the attempts of a job in the thread of the test. The node decides what follows from each."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Self
+import time
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
 from .. import payloads
-from ..attempts.failures import text_of, type_name
+from ..attempts.failures import retry_after_ms, text_of, trace_of, type_name
 from ..context import CURRENT
 from ..errors import BeginAgain, NonRetryable, RetryLater
-from ..views import FINISHED
+from ..wire.parsing.origins import split_origin
 from ..wire.parsing.payload import given
 from .attempt import run_alone
 from .memory_store import MemoryStore
@@ -25,11 +27,11 @@ if TYPE_CHECKING:
     from ..durable.store import Said
     from ..tasks import Task
     from ..wire.durable import MoveAnswer
+    from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked
-    from .fake_cluster import SubmittedJob
 
-RETRIES = 3  # of a job that names none, as on a cluster
 POSTPONED_MAX = 100  # then what the job waits for never comes
+PARKED_MS = 86_400_000  # the pause after that
 CLOCK_SECONDS = 0.1  # by which two looks at a clock may differ
 
 
@@ -52,68 +54,134 @@ def without_loop() -> Iterator[None]:
         asyncio._set_running_loop(loop)
 
 
-class Run:
-    """All attempts of one job."""
+class Completed(NamedTuple):
+    output: bytes
+    log: str | None
 
-    def __init__(self, task: Task[Any], job: SubmittedJob, raw: bytes) -> None:
-        self.job = job
+
+class Failed(NamedTuple):
+    """With `postpones`, nothing has failed: the job only wants to run again later."""
+
+    error_type: str
+    error_message: str
+    retryable: bool
+    log: str | None
+    retry_after_ms: int | None = None
+    postpones: bool = False
+
+
+Outcome = Completed | Failed | None  # None: the attempt was stopped
+
+
+class Run:
+    """The attempts of one job, and what its function keeps between them. `events` were sent between
+    the job's submission and its first attempt."""
+
+    def __init__(
+        self, task: Task[Any], assignment: Assignment, events: Iterable[tuple[str, Any]] = ()
+    ) -> None:
+        self.assignment = assignment  # of the latest attempt
         self._task = task
-        self._raw = raw
-        self._retries = job.options.get("max_retries", RETRIES)
-        self._failures = 0
+        self._raw = split_origin(assignment.payload)[0]
         self._postponed = 0
         self._context: ContextStub | None = None
+        self._store = EagerStore()
+        self._early_events = [*events]
+        self._interrupt: Callable[[], object] = lambda: None
+        self._is_stopped = self._has_ended = False
+        self.is_away = False  # the function has left to wait for events or answers
 
-    async def go_on(self) -> None:
-        """Until the job has ended, was put off too often, or its function waits for an event."""
-        job = self.job
-        while job.status not in FINISHED and self._postponed < POSTPONED_MAX:
-            job.attempt += 1
-            context = self._context = self._next_context()
-            try:
-                value = await self._call(context)
-                job.output = msgspec.json.decode(payloads.encode_result(value))
-                job.status, job.error_type, job.error_message = "completed", None, None
-            except HasLeft:
-                return
-            except BeginAgain as again:
-                self._begin_again(again.payload)
-            except RetryLater:
-                self._postponed += 1
-            except Exception as error:
-                self._fail(context, error)
+    @property
+    def is_parked(self) -> bool:
+        """Whether the job's pause must not be skipped, because another attempt would be in vain."""
+        return self.is_away or self._postponed >= POSTPONED_MAX
 
-    def _begin_again(self, payload: Any) -> None:
-        """Without what it had done, but with the events that it has not read."""
+    async def attempt(self) -> Outcome:
+        if self.is_away:  # the test has moved the clock to the end of the wait
+            self._store.jump(self._store.away_seconds)
+        self.is_away = self._is_stopped = self._has_ended = False
+        context = self._context = self._next_context()
+        try:
+            outcome = await self._outcome(context)
+        finally:
+            self._interrupt = lambda: None
+        if self._is_stopped:
+            return None
+        if context.stop_at and time.monotonic() >= context.stop_at:
+            message = f"ran longer than its timeout of {self.assignment.timeout_ms / 1000:g} s"
+            return Failed("timeout", message, "timeout" in self._task.repeats, context.log_text())
+        return outcome
+
+    def stop(self) -> None:
+        """The job was cancelled while it runs."""
+        self._is_stopped = True
+        self._interrupt()
+
+    def end(self) -> None:
+        """The job is a dead letter. If it is retried, the step that has failed runs again."""
+        self.is_away, self._postponed, self._has_ended = False, 0, True
+        ended = self._store.ended
+        while ended and ended[-1].status in ("failed", "retrying"):
+            ended.pop()
+
+    async def _outcome(self, context: ContextStub) -> Outcome:
+        try:
+            return Completed(payloads.encode_result(await self._call(context)), context.log_text())
+        except HasLeft:
+            self.is_away = True
+            after_ms = math.ceil(self._store.away_seconds * 1000)
+            return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
+        except BeginAgain as again:
+            self._raw = given(payloads.encode(again.payload))
+            self._store = EagerStore.after(self._store)
+            return self._postpone(context, again)
+        except RetryLater as later:
+            return self._postpone(context, later)
+        except Exception as error:
+            is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
+            is_final = is_final or (context.has_steps and context.function().has_raised(error))
+            if trace := trace_of(error):
+                context.keep_log(trace)
+            kind, log = type_name(error), context.log_text()
+            return Failed(kind, text_of(error) or kind, not is_final, log, retry_after_ms(error))
+
+    def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
         self._postponed += 1  # some functions never end
-        self._raw = given(payloads.encode(payload))
-        if self._context is not None:
-            self._context.recorder.store = EagerStore.after(self._context.store)
+        after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
+        return Failed("retry_later", text_of(error), True, context.log_text(), after_ms, True)
 
     def _next_context(self) -> ContextStub:
-        job, before = self.job, self._context
+        job = self.assignment
         context = ContextStub(
-            job.id,
+            str(job.job_id),
             attempt=job.attempt,
             name=job.name,
-            queue=job.options.get("queue", "default"),
-            failures=self._failures,
-            max_retries=self._retries,
-            after=before,
+            queue=job.queue,
+            failures=job.failures,
+            max_retries=job.max_retries,
+            after=self._context,
         )
+        context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
         context.recorder.non_retryable = self._task.non_retryable
-        if before is None:
-            context.recorder.store = EagerStore()
+        context.recorder.store = self._store
+        self._interrupt = context.request_stop
+        while self._early_events:
+            self._store.send(*self._early_events.pop(0))
         return context
 
-    def _fail(self, context: ContextStub, error: Exception) -> None:
-        job = self.job
-        self._failures += 1
-        job.error_type, job.error_message = type_name(error), text_of(error)
-        is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
-        is_final = is_final or (context.has_steps and context.function().has_raised(error))
-        if is_final or self._failures > self._retries:
-            job.status = "failed"
+    async def _await(self, work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+        """Cancels an async function when its time is up or its job is cancelled."""
+        loop = asyncio.get_running_loop()
+        seconds = context.stop_at - time.monotonic() if context.stop_at else None
+        async with asyncio.timeout(seconds) as limit:
+
+            def interrupt() -> None:
+                context.request_stop()
+                with suppress(RuntimeError):  # the function has ended in the meantime
+                    limit.reschedule(0)
+
+            self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
+            return await run_alone(work, context)
 
     async def _call(self, context: ContextStub) -> Any:
         task, signature = self._task, self._task.signature()
@@ -124,7 +192,7 @@ class Run:
             arguments[signature.context] = context
         value = _begin(task.app.hooks.wrap(task), arguments, context)
         if inspect.iscoroutine(value):
-            run = run_alone(value, context)
+            run = self._await(value, context)
             value = await run if has_loop() else asyncio.run(run)
         if task.batch is None or value is None:
             return value
@@ -136,38 +204,27 @@ class Run:
     # -- events ----------------------------------------------------------------------------------
 
     def hear(self, event: str, payload: Any) -> bool:
-        """Whether the function waits for it."""
-        context = self._context
-        if context is None or not context.has_steps:
-            return False
-        store = context.store
-        assert isinstance(store, EagerStore)
-        return store.hear(event, payload)
+        """Gives an event to the function. Returns whether the function was waiting for it."""
+        is_woken = not self._has_ended and self._store.hear(event, payload)
+        self.is_away &= not is_woken
+        return is_woken
 
     @property
     def questions(self) -> Mapping[int, Asked]:
-        """That its function asks people."""
-        if self._context is None or not self._context.has_steps:
-            return {}
-        return self._context.store.questions
+        """The open questions of the function, by the number of their wait."""
+        return {} if self._has_ended else self._store.questions
 
     def answer(self, number: int, value: msgspec.Raw) -> None:
-        assert self._context is not None
-        self._context.store.answer(number, value)
-
-    @property
-    def is_away(self) -> bool:
-        """Whether its function has left, to wait for events and answers."""
-        return self._context is not None and self._context.recorder.has_left
+        self._store.answer(number, value)
+        self.is_away = False
 
     @property
     def waits_for(self) -> str:
-        """Names of these events, and the questions."""
-        waiting = () if self._context is None else self._context.store.waiting
+        """The events and questions that the function waits for."""
         asked = self.questions
         return ", ".join(
             repr(asked[wait.number].text if wait.number in asked else wait.event)
-            for wait in waiting
+            for wait in self._store.waiting
         )
 
 
@@ -190,6 +247,11 @@ class EagerStore(MemoryStore):
     def __init__(self) -> None:
         super().__init__()
         self._loop: asyncio.AbstractEventLoop | None = None  # while the function is there
+        self.away_seconds = 0.0  # from when the function last left until its first wait times out
+
+    def time(self) -> float:
+        """Works without an event loop, because the test moves this clock between attempts."""
+        return time.monotonic() + self._skipped
 
     @classmethod
     def after(cls, store: MemoryStore) -> Self:
@@ -210,13 +272,14 @@ class EagerStore(MemoryStore):
             self.idle = "leave" if is_for_event else "jump"
         answer = await super().say(said)
         if said.kind == "leave" and not answer.code:
-            self._loop, self._listeners = None, []
+            self._loop, self._listeners, self.away_seconds = None, [], said.seconds
         return answer
 
     def hear(self, event: str, payload: Any) -> bool:
         """Whether it is waited for."""
-        if self._loop is not None and self._loop is not asyncio.get_running_loop():
-            self._loop.call_soon_threadsafe(self.send, event, payload)
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.send, event, payload)
             return False
         count = len(self.waiting)
         self.send(event, payload)

@@ -130,7 +130,7 @@ class ContextStub(Context):
         after: ContextStub | None = None,
     ) -> None:
         self.recorder = RecordingPort(worker_id)
-        left = after.checkpoints if after is not None else []
+        left = [after.left, *after.checkpoints] if after is not None else []
         if after is not None:
             self.recorder.store, self.recorder.script = after.recorder.store, after.recorder.script
             if self.recorder.store is not None and after.log_text():

@@ -24,7 +24,7 @@ class LabelledPools:
     registered workers, or those of its last workers if none is registered."""
 
     def __init__(self, state: State) -> None:
-        self._tenants = {key.tenant for key in state.tables.keys.rows()}
+        self._tenants = state.tables.keys.tenants
         self._owners: dict[PoolKey, Owner] = {}
         self._queues: dict[Owner, dict[str, None]] = {}
         self._pools: dict[Owner, PoolKey] = {}

@@ -1,0 +1,416 @@
+"""A real node without network, log or background activity, for `eager` and `submitted`.
+
+Requests pass through the node's HTTP server, handlers, state machine and dispatcher, so validation,
+keys, ordering and locks are the real ones. Only consensus is replaced: an entry is applied as soon
+as it is proposed. The node lives on a thread of its own, and `call` blocks until it is idle again.
+
+Delays are skipped by making one job or one workflow due, not by moving the clock. Otherwise a
+skipped delay would expire the locks, keys and `run_at` times of everything else in the test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar, cast
+from urllib.parse import urlencode
+
+from aiohttp import web, web_app
+from multidict import CIMultiDict
+
+from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.dispatcher import Dispatcher
+from cluster.actors.dispatch.immediate import ImmediateDispatch
+from cluster.actors.schedules.replanner import Replanner
+from cluster.actors.schedules.scheduler import Scheduler
+from cluster.actors.services import AttemptError
+from cluster.actors.supervisor import Supervisor
+from cluster.api.app import build_app
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.lookup import find_job
+from cluster.api.jobs.outputs import Outputs
+from cluster.clock import Clock
+from cluster.consensus import Consensus, ConsensusConfig, ProposalCallback, ProposalOutcome, Role
+from cluster.consensus.interface import ReplicatedMachine, RoleCallback
+from cluster.consensus.members.members import MemberList, first_members
+from cluster.history import History
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.levels import HIGHEST_LEVEL, Support
+from cluster.machine.model import WorkerSpec
+from cluster.machine.state import State
+from cluster.machine.time.wheel import DUE
+from cluster.machine.views import JobView
+from cluster.machine.workers.placement import PARTS, RESOURCE, suits
+from cluster.machine.workflows import views as workflow_views
+from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
+from cluster.node import Node
+from cluster.plan import KEY_BUCKET_MS
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+
+from ..transport import Response
+from ..wire.frames.from_node import Assignment
+from .memory_loop import MemoryLoop
+from .simulation.node import MemoryHistory, RightClock
+
+T = TypeVar("T")
+HOST = "127.0.0.1"
+SLOTS = 10_000
+WAITS = (lifecycle.SCHEDULED, lifecycle.RETRYING)
+
+
+class SkippingClock:
+    """The test's time, plus the time that was skipped."""
+
+    def __init__(self, loop: MemoryLoop) -> None:
+        self._loop = loop
+        self.skipped_ms = 0
+        self.read()
+
+    def read(self) -> None:
+        """Call it in the test's thread, where a library may have frozen the time."""
+        self._read_ms = round(time.time() * 1000)
+
+    def now_ms(self) -> int:
+        return self._read_ms + self.skipped_ms
+
+    def monotonic_ms(self) -> int:
+        return round(self._loop.time() * 1000)
+
+    elapsed_ms = monotonic_ms
+
+
+class SoleConsensus:
+    """A cluster of one member that keeps no log."""
+
+    cluster_id = "0" * 32
+    role, term, is_leader_ready = Role.LEADER, 1, True
+    _core = _receiver = None  # read by the health checks
+
+    def __init__(
+        self, config: ConsensusConfig, machine: ReplicatedMachine, on_role: RoleCallback
+    ) -> None:
+        self.node_id = self.leader_id = config.node_id
+        self.commit_index = self.applied_index = 0
+        self._machine = machine
+        self._on_role = on_role
+
+    async def start(self) -> None:
+        self._on_role(self.role, self.term, self.node_id)
+
+    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
+        asyncio.get_running_loop().call_soon(self._commit, entry, callback)
+
+    def _commit(self, entry: bytes, callback: ProposalCallback) -> None:
+        self.commit_index += 1
+        result = self._machine.apply(entry, self.commit_index)
+        self.applied_index = self.commit_index
+        callback(ProposalOutcome.APPLIED, result)
+
+    async def read_index(self, timeout_ms: int) -> int:
+        return self.applied_index
+
+    def members(self) -> MemberList:
+        return first_members([self.node_id])
+
+    def peers(self) -> list[Any]:
+        return []
+
+    def status(self) -> dict[str, object]:
+        return {"commit_index": self.commit_index, "applied_index": self.applied_index}
+
+
+class Connection(asyncio.Transport):
+    """The server's side of one HTTP/1.0 exchange. The answer ends when the server closes it."""
+
+    def __init__(self) -> None:
+        super().__init__({"peername": (HOST, 0), "sockname": (HOST, 0)})
+        self.written = bytearray()
+        self.closed = asyncio.Event()
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.written += data
+
+    def close(self) -> None:
+        self.closed.set()
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return self.closed.is_set()
+
+    def pause_reading(self) -> None:
+        """The whole request has already been delivered."""
+
+    resume_reading = pause_reading
+
+    def response(self) -> Response:
+        head, _, body = bytes(self.written).partition(b"\r\n\r\n")
+        status, *lines = head.decode().split("\r\n")
+        headers = CIMultiDict(line.partition(": ")[::2] for line in lines)
+        return Response(int(status.split()[1]), headers, body)
+
+
+class Inbox:
+    """Collects what the node sends to its workers."""
+
+    def __init__(self) -> None:
+        self.jobs: list[Assignment] = []
+        self.stopped: list[tuple[int, int]] = []
+
+    def send_jobs(self, jobs: Assigned) -> None:
+        self.jobs += jobs.rows()
+
+    def send_cancel(self, attempts: list[tuple[int, int]]) -> None:
+        self.stopped += attempts
+
+    send_stop = send_cancel
+
+    def _ignore(self, *message: object) -> None:
+        """These workers have no connection, and their durable functions wait in memory."""
+
+    send_woken = send_drain = heard = close_moved = _ignore
+
+
+class MemoryNode(Node):
+    """Use every coroutine method through `call`."""
+
+    def __init__(self, **settings: Any) -> None:
+        self._folder = tempfile.TemporaryDirectory(prefix="quorate-test-")
+        self._loop = MemoryLoop()
+        self._thread = ThreadPoolExecutor(1, "quorate-memory-node")
+        self._time = SkippingClock(self._loop)
+        data = Path(self._folder.name)
+        super().__init__(Settings(data=data, fsync=False, **settings), self._time)
+        self.clock = RightClock(cast(Any, self._time))
+        self.inbox = Inbox()
+        self.ended: list[int] = []  # jobs that have ended; whoever reads the list clears it
+        self._workers: dict[int, WorkerSpec] = {}
+        self._tasks: tuple[str, ...] = ()
+        self.call(self._open())
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs `work` on the node, from any thread, with or without an event loop."""
+        self._time.read()
+        return self._thread.submit(self._loop.run, work).result()
+
+    @property
+    def state(self) -> State:
+        return self.raft.state
+
+    # -- construction ----------------------------------------------------------------------------
+
+    def make_raft(  # type: ignore[override]
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+    ) -> RaftState:
+        make = cast(Callable[..., Consensus], SoleConsensus)
+        return RaftState(config, clock, own_http, make, support=support, level=HIGHEST_LEVEL)
+
+    def open_history(  # type: ignore[override]
+        self, path: Path, retention_ms: int, clock: Clock
+    ) -> History:
+        return MemoryHistory(path, retention_ms, clock)
+
+    def _leader_duties(self, ttl_ms: int) -> Supervisor:
+        """No worker is ever lost, and `_catch_up` fires the timers."""
+        raft, proposer, registry, ready = self.raft, self.proposer, self.registry, self.ready_queues
+        self.dispatcher = Dispatcher(raft, proposer, registry, ready)
+        self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
+        planners = [duty(raft, proposer, self.clock) for duty in (Scheduler, Replanner)]
+        return Supervisor([self.dispatcher, *planners], self._on_give_up)
+
+    async def _open(self) -> None:
+        self._level_file.read(joins=False)
+        self._build()
+        self.registry._verdicts._rng = Random(0)  # the jitter of retries decides their order
+        self.raft.on_effects(self._on_ended, "jobs_finished")
+        await self.raft.consensus.start()
+        await self.raft.joined()
+        self._runner = web.AppRunner(build_app(self.services), access_log=None)
+        await self._runner.setup()
+
+    def _on_ended(self, effects: Effects, index: int) -> None:
+        self.ended += [each.job.id for each in effects.jobs_finished]
+
+    def close(self) -> None:
+        self.call(self._shut())
+        self._thread.shutdown()
+        self._loop.close()
+        self._folder.cleanup()
+        # This cache of aiohttp would keep the nodes of the last several hundred tests in memory.
+        if (cache := getattr(web_app, "_cached_build_middleware", None)) is not None:
+            cache.cache_clear()
+
+    async def _shut(self) -> None:
+        await self._runner.cleanup()
+        await self.leader_duties.stopped()
+        await self.history.close()
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
+    # -- clients ---------------------------------------------------------------------------------
+
+    async def request(
+        self, method: str, path: str, query: Mapping[str, Any], head: Mapping[str, str], body: bytes
+    ) -> Response:
+        await self._catch_up()
+        target = f"{path}?{urlencode(query, doseq=True)}" if query else path
+        headers = {**head, "Host": HOST, "Content-Length": str(len(body))}
+        lines = [f"{method} {target} HTTP/1.0", *map(": ".join, headers.items()), "", ""]
+        assert self._runner.server is not None
+        protocol, connection = self._runner.server(), Connection()
+        protocol.connection_made(connection)
+        protocol.data_received("\r\n".join(lines).encode() + body)
+        await connection.closed.wait()
+        protocol.connection_lost(None)
+        return connection.response()
+
+    async def views(self, job_ids: Iterable[int]) -> list[JobView]:
+        """Ids that belong to no job are left out."""
+        found = []
+        for job_id in job_ids:
+            try:
+                found.append(await find_job(self.services, job_id))
+            except ProblemError:
+                continue
+        return found
+
+    def workflow(self, workflow_id: int) -> tuple[str, str] | None:
+        """The name and status of a workflow."""
+        view = workflow_views.workflow(self.state, workflow_id)
+        return None if view is None else (view.name, view.status)
+
+    # -- workers ---------------------------------------------------------------------------------
+
+    async def offer(self, tasks: tuple[str, ...]) -> None:
+        """From now on the workers take jobs of these tasks, from every queue."""
+        self._tasks = tasks
+        for worker_id, spec in [*self._workers.items()]:
+            await self._register(spec.labels, worker_id)
+        if tasks and not self._workers:
+            await self._register({})
+
+    async def _register(self, labels: dict[str, str], known_id: int = 0) -> None:
+        spec = WorkerSpec("eager", SLOTS, ("*",), self._tasks, labels)
+        running = [*self.registry.held(known_id).items()]
+        worker_id, _ = await self.registry.register(spec, known_id, running, self.inbox)
+        self._workers[worker_id] = spec
+
+    async def _meet_requirements(self, job_ids: Iterable[int]) -> None:
+        """Adds a worker for each set of labels and resources that these jobs require."""
+        keys = self.state.tables.job_keys
+        for wants in dict.fromkeys(map(keys.wants, job_ids)) if keys.placed else ():
+            if wants is None or any(suits(spec.labels, wants) for spec in self._workers.values()):
+                continue
+            ample = {RESOURCE + name: str(-(-n // PARTS) * 100) for name, n in wants.resources}
+            labels = {**ample, **dict(wants.requires)}
+            if suits(labels, wants):
+                await self._register(labels)
+
+    def take(self, pending: Collection[int]) -> Assignment | None:
+        """Offers one slot, and returns the job that the dispatcher assigns to it."""
+        if not self.inbox.jobs and self._tasks:
+            self.call(self._meet_requirements(pending))
+            for worker_id in [*self._workers]:
+                self.call(self._offer_slot(worker_id))
+                self.call(self._withdraw_slot(worker_id))
+                if self.inbox.jobs:
+                    break
+        return self.inbox.jobs.pop(0) if self.inbox.jobs else None
+
+    async def _offer_slot(self, worker_id: int) -> None:
+        await self._catch_up()
+        self.registry.grant(worker_id, 1)
+
+    async def _withdraw_slot(self, worker_id: int) -> None:
+        self.registry.grant(worker_id, -1)
+
+    def _holder(self, job: Assignment) -> int:
+        """The worker that has this attempt, also after its job was cancelled."""
+        return next((each for each in self._workers if job.job_id in self.registry.held(each)), 0)
+
+    async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
+        """Fails the job instead if the node refuses its output."""
+        fault = Outputs(self.raft, self.settings.output_max_bytes).fault_of(job.job_id, output)
+        if fault is not None:
+            await self.fail(job, fault.code, fault.message, False, log)
+            return
+        await self.registry.complete(
+            self._holder(job), [job.job_id], [job.attempt], [output], [log]
+        )
+
+    async def fail(self, job: Assignment, *error: Any) -> None:
+        """`error` has the fields of `AttemptError` that follow the attempt."""
+        await self.registry.fail(self._holder(job), [AttemptError(job.job_id, job.attempt, *error)])
+
+    async def release(self, job: Assignment) -> None:
+        """Reports that an attempt has stopped without a result."""
+        await self.registry.release(self._holder(job), [job.job_id], [job.attempt])
+
+    # -- time ------------------------------------------------------------------------------------
+
+    async def _catch_up(self) -> None:
+        """Fires the timers that are due."""
+        due_ms = self.state.timers.wheel.next_due_ms()
+        if due_ms is not None and due_ms <= self.raft.now_ms:
+            await self._tick()
+
+    async def _tick(self) -> None:
+        applied = asyncio.Event()
+        self.raft.propose_raw([], lambda *_: applied.set())
+        await applied.wait()
+
+    async def move_clock(self, to_ms: int) -> None:
+        self._time.skipped_ms += max(to_ms - self._time.now_ms(), 0)
+        await self._tick()
+
+    def next_timer_ms(self) -> int | None:
+        """When a timer of the state is due, or a rate limit lets the next job start."""
+        moments = (self.state.timers.wheel.next_due_ms(), self.ready_queues.opens_ms)
+        return min(filter(None, moments), default=None)
+
+    def delayed(self, job_ids: Iterable[int]) -> list[int]:
+        """Those of these jobs whose delay or retry pause ends first."""
+        due: dict[int, list[int]] = {}
+        for job_id in job_ids:
+            job = self.state.tables.jobs.get(job_id)
+            if job is not None and job.state in WAITS and job.run_at_ms != lifecycle.FOR_JOBS_MS:
+                due.setdefault(job.run_at_ms, []).append(job_id)
+        return due[min(due)] if due else []
+
+    async def make_due(self, job_ids: Collection[int]) -> None:
+        """Changes the state directly, which is safe because there is no log and no replica."""
+        state = self.state
+        for job in filter(None, state.own_all(sorted(job_ids))):
+            state.timers.release(job)
+            job.run_at_ms = state.now_ms
+            job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
+        await self._tick()
+
+    async def skip_sleep(self, workflow_ids: Iterable[int]) -> bool:
+        """Lets time pass for the first of these workflows that has a step which only sleeps, up to
+        the workflow's next timer. Returns whether there was such a workflow."""
+        state = self.state
+        for flow in filter(None, map(state.tables.workflows.by_id.get, workflow_ids)):
+            timed = {n: s for n, s in enumerate(flow.steps) if s.due_ms and s.state == RUNNING}
+            waits = [flow.plans[place].wait for place in timed]
+            if flow.state != RUNNING or all(wait is None or wait.event for wait in waits):
+                continue
+            second_ms = self.raft.now_ms // KEY_BUCKET_MS * KEY_BUCKET_MS
+            skipped_ms = max(min(step.due_ms for step in timed.values()) - second_ms, 0)
+            if flow.deadline_ms:
+                flow.deadline_ms -= skipped_ms
+            for place, step in timed.items():
+                step.due_ms -= skipped_ms
+                state.timers.expire_key(AWAITED + await_key(flow.id, place), step.due_ms)
+            await self._tick()
+            return skipped_ms > 0
+        return False
