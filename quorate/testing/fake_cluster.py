@@ -24,6 +24,7 @@ from urllib.parse import unquote
 import msgspec
 
 from .. import payloads
+from ..attempts.failures import text_of
 from ..batching import submit_all
 from ..client import Client
 from ..connection.paths import path_of
@@ -455,8 +456,8 @@ class FakeCluster:
         node = self._node
         new = range(self._next_id, node.state.next_job_id)
         self._next_id = new.stop
-        job_ids = sorted({*changed, *new, *node.ended} - self._cancelled_late)
-        node.ended.clear()
+        job_ids = sorted({*changed, *new, *node.ended_ids} - self._cancelled_late)
+        node.ended_ids.clear()
         views = {view.id: view for view in node.call(node.views(job_ids))} if job_ids else {}
         for job_id in job_ids:
             if (view := views.get(job_id)) is not None:
@@ -577,14 +578,16 @@ class FakeCluster:
             self._refresh()
 
     async def _attempt(self, job: Assignment) -> None:
-        outcome: Outcome = None
+        outcome: Outcome
         try:
             if job.name in self._results:
                 outcome = Completed(payloads.encode_result(self._results[job.name]), None)
             else:
                 outcome = await self._run(job)
-        finally:  # also when the test is interrupted, or a task calls `pytest.fail`
-            self._report(job, outcome)
+        except BaseException as error:  # the test is interrupted, or the task calls `pytest.fail`
+            self._report(job, Failed(type(error).__name__, text_of(error), False, None))
+            raise
+        self._report(job, outcome)
 
     async def _run(self, job: Assignment) -> Outcome:
         run = self._runs.get(job.job_id)

@@ -26,7 +26,8 @@ class MemoryLoop(asyncio.BaseEventLoop):
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work`, and then everything that it has caused."""
         self._give_up_at = self._now + SKIPPED_SECONDS_MAX
-        call = self._call = self.create_task(work)
+        call = self.create_task(work)
+        self._call = call
         self.run_forever()
         if not call.done():
             call.cancel()

@@ -190,7 +190,7 @@ class MemoryNode(Node):
         super().__init__(Settings(data=data, fsync=False, **settings), self._time)
         self.clock = RightClock(cast(Any, self._time))
         self.inbox = Inbox()
-        self.ended: list[int] = []  # jobs that have ended; whoever reads the list clears it
+        self.ended_ids: list[int] = []  # jobs that have ended; whoever reads the list clears it
         self._workers: dict[int, WorkerSpec] = {}
         self._tasks: tuple[str, ...] = ()
         self.call(self._open())
@@ -236,7 +236,7 @@ class MemoryNode(Node):
         await self._runner.setup()
 
     def _on_ended(self, effects: Effects, index: int) -> None:
-        self.ended += [each.job.id for each in effects.jobs_finished]
+        self.ended_ids += [each.job.id for each in effects.jobs_finished]
 
     def close(self) -> None:
         self.call(self._shut())

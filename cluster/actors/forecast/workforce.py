@@ -74,8 +74,8 @@ class Workforce:
     ) -> None:  # fmt: skip
         rows = [row for row in state.tables.workers.values() if not row.draining]
         labelled, keys = LabelledPools(state), dict.fromkeys(pool_of(row.spec) for row in rows)
-        for each in keys:
-            labelled.add(each)
+        for pool in keys:
+            labelled.add(pool)
         names = _names({labelled.pool(each) for each in keys}, viewer)
         found: dict[tuple[object, ...], Crew] = {}
         is_placed = bool(state.tables.job_keys.placed)
