@@ -70,7 +70,8 @@ def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
 async def call(function: Function, name: Name, asked: Called) -> Any:
     """What the job returns. It is submitted once, whatever becomes of attempts."""
     if function.store.is_alone:
-        return await function.run(name, lambda: _run_here(asked), asked.returns, Options(0))
+        run = function.store.run_call or _run_here
+        return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
     found = await function.wait(name, Said("call"), partial(_text_of, asked))
     assert found is not None, "it has no time limit"

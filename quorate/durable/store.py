@@ -50,6 +50,8 @@ class Store(Protocol):
 
     patience: Patience = Patience()
     is_alone: bool = False  # no cluster is there that could run other jobs
+    # If it is alone, what runs the job of a `ctx.call` in place of a plain call; for `eager`.
+    run_call: Callable[[Any], Awaitable[Any]] | None = None
     refusal: RetryLater | None = None  # as the cluster saves no steps yet
 
     def time(self) -> float:

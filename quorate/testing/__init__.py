@@ -147,16 +147,19 @@ def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[
 @contextmanager
 def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     """Connects the application to this cluster, and closes the cluster afterwards."""
-    before, app.client = app.client, cluster.client
-    sync_parts = vars(app).get("sync_parts")  # of an enclosing block
-    app.sync_parts = lambda: (cluster.client, InlineLoop())  # type: ignore
+    replaced = {
+        "client": cluster.client,
+        "sync_parts": lambda: (cluster.client, InlineLoop()),
+        "_new_client": lambda: cluster.client,  # `app.close()` must not lead to the real cluster
+    }
+    before = {name: vars(app)[name] for name in replaced if name in vars(app)}
+    vars(app).update(replaced)
     try:
         yield cluster.jobs
     finally:
-        app.client = before
-        del app.sync_parts
-        if sync_parts is not None:
-            app.sync_parts = sync_parts  # type: ignore
+        for name in replaced:
+            del vars(app)[name]
+        vars(app).update(before)
         cluster.close()
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -23,24 +24,28 @@ from urllib.parse import unquote
 
 import msgspec
 
-from .. import payloads
+from .. import payloads, secret
 from ..attempts.failures import text_of
 from ..batching import submit_all
 from ..client import Client
 from ..connection.paths import path_of
+from ..durable.plain import in_thread
 from ..durations import Duration, to_seconds
-from ..errors import BatchRefused, QuorateError
+from ..errors import BatchRefused, NonRetryable, QuorateError
+from ..texts.masking import Mask
 from ..transport import Response, refuse
-from ..views import FINISHED
+from ..views import FINISHED, EndedJob
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.many_jobs import TAKES_HEADER
 from ..wire.parsing.origins import split_origin
+from ..wire.parsing.references import named_in
 from . import fake_questions
 from .places import note_submission
 from .running import Completed, Failed, Outcome, Run, has_loop
 
 if TYPE_CHECKING:
     from ..app import Scheduler
+    from ..durable.called import Called
     from ..handle import Handle
     from ..requests import JobRequest
     from ..wire.frames.from_node import Assignment
@@ -62,6 +67,10 @@ RAN_EARLY = (
     "job %s has already run, because `eager` skips delays. To keep it pending, submit it inside "
     "`with jobs.held():`"
 )
+TEXT_REFERENCE = (
+    "job %s (%s) gets its secret:// text unchanged. On a real cluster it would fail: %s"
+)
+JSON = {"Content-Type": "application/json"}
 LARGE_OUTPUT = (
     "job %s (%s) returned %d bytes. On a real cluster it fails, unless its worker has a store for "
     "large outputs or the nodes have a higher output_max_bytes"
@@ -188,6 +197,7 @@ class FakeCluster:
         self._workflows: dict[int, None] = {}
         self._runs: dict[int, Run] = {}  # of jobs that have started and may run again
         self._active: dict[Run, int] = {}  # attempts in progress, with the next id at their start
+        self._taken: set[int] = set()  # jobs that a caller has taken and not yet reported
         self._backlog: list[Assignment] = []  # assigned while an inner call looked for newer jobs
         self._events: dict[str, tuple[int, str, Any]] = {}  # by request: next id, name and payload
         self._fences: dict[bytes, int] = {}
@@ -200,6 +210,7 @@ class FakeCluster:
         client.has_outbox = False
         replaced = (
             (client.transport, "_ask", self._ask),
+            (client.transport, "close", lambda: _ready(None)),  # it has no connections
             (client.transport, "session", self._refuse_stream),
             (client, "submit_request", self._submit_request),
             (client, "submit_many", self._submit_many),
@@ -223,7 +234,7 @@ class FakeCluster:
                 limits = {"output_max_bytes": BYTES_MAX}
                 if self._has_store:
                     limits |= {"payload_max_bytes": BYTES_MAX, "request_max_bytes": 2 * BYTES_MAX}
-                self._started = MemoryNode(**limits)
+                self._started = MemoryNode(encryption_key=os.urandom(32).hex(), **limits)
             return self._started
 
     def close(self) -> None:
@@ -243,8 +254,12 @@ class FakeCluster:
         submitting = Client.submit_request(self.client, request)
         if has_loop():
             return submitting
-        handle = _without_jobs(submitting)
-        self.work_here()
+        with self._lock:  # so that no other thread takes this job
+            handle = asyncio.run(_deferred(submitting))
+            job = self._take(self._first_id(), skips=True)
+        if job is not None:
+            _finish(self._attempt(job))
+            self.work_here()
         return _ready(handle)
 
     def _submit_many(self, requests: Sequence[JobRequest]) -> Coroutine[Any, Any, Any]:
@@ -319,6 +334,9 @@ class FakeCluster:
             requests = _requests_by_id(method, parts, body, response)
             changes_jobs = method != "GET" and not requests and parts[0] != "locks"
             self._refresh([*self._known] if changes_jobs else requests, requests)
+            if requests and parts[0] == "jobs":  # no warning that a worker is missing
+                body = msgspec.json.encode({**response.json(), "warnings": []})
+                response = response._replace(body=body)
             return response._replace(headers=headers)
 
     async def _declare(self) -> None:
@@ -333,11 +351,7 @@ class FakeCluster:
             self._node.call(self._node.offer(self._offered))
         from .declaring import declare
 
-        token = _DEFERRED.set(True)
-        try:
-            await declare(app, self.client)
-        finally:
-            _DEFERRED.reset(token)
+        await _deferred(declare(app, self.client))
 
     # -- requests that need more than the node ---------------------------------------------------
 
@@ -348,10 +362,12 @@ class FakeCluster:
         if found is None:
             return send()
         await self._work(until=lambda: found.status in FINISHED)
-        response = send()
+        with self._lock:
+            response = send()
+            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
         if found.status in FINISHED or response.status >= 400:
             return self._allow_for_skipped_delay(int(wanted), "GET", [], response)
-        if self._active.keys() - _INSIDE.get():
+        if others_run:
             await asyncio.sleep(POLL_SECONDS)  # the client asks again
             return response
         if resource == "jobs":
@@ -463,6 +479,7 @@ class FakeCluster:
             if (view := views.get(job_id)) is not None:
                 spec = view.spec
                 usual = {"queue": spec.queue, "max_retries": spec.max_retries, "tags": [*spec.tags]}
+                usual |= {"priority": spec.priority} if spec.priority != 5 else {}
                 self._update(self._listed(job_id, spec.name, requests.get(job_id, usual)), view)
             elif (workflow := node.workflow(job_id)) is not None:
                 self._listed(job_id, workflow[0], requests.get(job_id, {}))
@@ -474,7 +491,7 @@ class FakeCluster:
             if workflow is None or workflow[1] in FINISHED:
                 del self._workflows[workflow_id]
         stopped, node.inbox.stopped = {*node.inbox.stopped}, []
-        for run in self._active:
+        for run in [*self._active]:
             if (run.assignment.job_id, run.assignment.attempt) in stopped:
                 run.stop()
         for job in [job for job in self._backlog if (job.job_id, job.attempt) in stopped]:
@@ -491,8 +508,10 @@ class FakeCluster:
     def _update(self, job: SubmittedJob, view: Any) -> None:
         from cluster.machine.jobs.lifecycle import STATUS
 
-        job.status, job.attempt = STATUS[view.state], view.attempt
-        job.payload = msgspec.json.decode(split_origin(view.payload)[0] or b"null")
+        job.status = STATUS[view.state]
+        job.attempt = 0 if job.name in self._results else view.attempt  # the task has not run
+        request = b'{"payload":%b}' % (split_origin(view.payload)[0] or b"null")
+        job.payload = msgspec.json.decode(secret.adopted(request))["payload"]
         job.error_type, job.error_message = view.error_type or None, view.error_message or None
         if job.status == "completed":
             job.error_type = job.error_message = None
@@ -501,10 +520,12 @@ class FakeCluster:
             self._pending[view.id] = None
             return
         self._pending.pop(view.id, None)
-        if job.status == "failed" and view.id in self._runs:
-            self._runs[view.id].end()  # a retry of the dead letter keeps its completed steps
-        else:
-            self._runs.pop(view.id, None)
+        run = self._runs.pop(view.id, None)
+        if run is not None and run.undos and job.status != "completed":
+            self._undo_calls(run)
+        elif run is not None and job.status == "failed":
+            run.end()
+            self._runs[view.id] = run  # a retry of the dead letter keeps its completed steps
 
     # -- the worker ------------------------------------------------------------------------------
 
@@ -515,10 +536,8 @@ class FakeCluster:
         work = self._work(skips=skips)
         if has_loop():
             InlineLoop().run(work)
-            return
-        with suppress(StopIteration):
-            work.send(None)
-            raise AssertionError("a job awaited something outside of its own event loop")
+        else:
+            _finish(work)
 
     def advance(self, duration_ms: int) -> None:
         """Moves the clock from timer to timer, so that things happen in their order."""
@@ -535,17 +554,23 @@ class FakeCluster:
         self.work_here()
 
     async def _work(self, until: Callable[[], bool] | None = None, *, skips: bool = True) -> None:
-        """Inside a job, only jobs that are newer than its attempt run, unless the job waits `until`
-        something else has ended. Otherwise a batch of jobs that each submit another one would run
-        inside each other, and overflow the stack."""
-        inside = [self._active.get(run, 0) for run in _INSIDE.get()]
-        first_id = max(inside, default=0) if until is None else 0
-        while not self.jobs.holds and not (until is not None and until()):
-            with self._lock:
-                job = self._next(first_id, skips)
-            if job is None:
-                return
+        """Runs jobs until none is left, or `until` is true."""
+        first_id = self._first_id() if until is None else 0
+        while not (until is not None and until()) and (job := self._take(first_id, skips=skips)):
             await self._attempt(job)
+
+    def _first_id(self) -> int:
+        """Inside a job, only jobs that are newer than its attempt run, unless the job waits for
+        another one. Otherwise a batch of jobs that each submit a job would run inside each other,
+        and overflow the stack."""
+        return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
+
+    def _take(self, first_id: int, *, skips: bool) -> Assignment | None:
+        with self._lock:
+            job = None if self.jobs.holds else self._next(first_id, skips)
+            if job is not None:
+                self._taken.add(job.job_id)
+            return job
 
     def _next(self, first_id: int, skips: bool) -> Assignment | None:
         """The next job with this id or a higher one. If none is ready, a delay is skipped."""
@@ -568,7 +593,7 @@ class FakeCluster:
             self._refresh()
             if not skips:
                 return None
-            parked = {job_id for job_id, run in self._runs.items() if run.is_parked}
+            parked = {job_id for job_id, run in [*self._runs.items()] if run.is_parked}
             if delayed := node.delayed(n for n in ours if n not in parked and n not in tried):
                 tried.update(delayed)
                 self._ran_early.update(n for n in delayed if not self._known[n].attempt)
@@ -590,20 +615,74 @@ class FakeCluster:
         self._report(job, outcome)
 
     async def _run(self, job: Assignment) -> Outcome:
+        try:
+            payload = await self._with_secrets(job)
+        except NonRetryable as error:
+            return Failed(type(error).__name__, text_of(error), False, None)
         run = self._runs.get(job.job_id)
         if run is None or run.assignment.payload != job.payload:
-            events = [(name, p) for sent, name, p in self._events.values() if job.job_id < sent]
-            run = self._runs[job.job_id] = Run(self._app.tasks[job.name], job, events)
+            events = [(name, p) for sent, name, p in [*self._events.values()] if job.job_id < sent]
+            run = self._runs[job.job_id] = Run(self._app.tasks[job.name], job, events, self._call)
         run.assignment, self._active[run] = job, self._next_id
         token = _INSIDE.set((*_INSIDE.get(), run))
         try:
-            return await run.attempt()
+            return await run.attempt(payload)
         finally:
             _INSIDE.reset(token)
             del self._active[run]
 
+    async def _with_secrets(self, job: Assignment) -> bytes:
+        """Raises SecretMissing if the test has not set a `Secret` that the payload refers to."""
+        payload = split_origin(job.payload)[0]
+        if not named_in(payload):
+            return payload
+        from ..worker.secrets import SecretMissing, SecretReader
+
+        transport = self.client.transport
+        reader = SecretReader(transport.nodes, transport.credentials, Mask())
+        reader.transport = transport
+        filling = _deferred(reader.fill((job.job_id, job.attempt), payload))
+        try:
+            return await filling if has_loop() else asyncio.run(filling)
+        except SecretMissing as error:
+            if secret.EXPLICIT in payload:
+                raise
+            logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
+            return payload
+
+    async def _call(self, caller: Run, asked: Called) -> Any:
+        """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
+        request, submitted = asked.request, list["Handle[Any]"]()
+        if asked.task is not None and asked.task.kind == "async":
+            submitted.append(await self._submit_request(request))
+        else:  # a plain task runs in the thread of a plain caller
+            await in_thread(lambda: submitted.append(asyncio.run(self._submit_request(request))))
+        (handle,) = submitted
+        job = self._known[int(handle.id)]
+        await self._work(until=lambda: job.status in FINISHED)
+        if job.status not in FINISHED:
+            raise NonRetryable(
+                f"the called job {job.id} ({job.name}) cannot end at once, and `eager` cannot "
+                f"suspend a `ctx.call`: say what the job returns with `results`, or {USE_A_NODE}"
+            )
+        output = await handle.result()
+        if asked.undo is not None:
+            caller.undos.append((asked.undo, job.id))
+        return output if asked.task is None else asked.task._convert()(output)
+
+    def _undo_calls(self, run: Run) -> None:
+        """Submits the undo of each call of a job that has failed or was cancelled, latest first."""
+        undos, run.undos = run.undos, []
+        for request, job_id in reversed(undos):
+            view = self._get("jobs", job_id).json()
+            ended = {name: view[name] for name in EndedJob.__struct_fields__ if name in view}
+            fields = msgspec.json.decode(secret.resolved(request.to_json()))
+            fields["payload"] = {**(fields.get("payload") or {}), "job": ended}
+            self._send("POST", "/v1/jobs", ["jobs"], {}, JSON, msgspec.json.encode(fields))
+
     def _report(self, job: Assignment, outcome: Outcome) -> None:
         with self._lock:
+            self._taken.discard(job.job_id)
             if self._is_closed:
                 return
             node = self._node
@@ -658,10 +737,18 @@ def _note_submissions(requests: Iterable[JobRequest]) -> None:
             note_submission(request.name)
 
 
-def _without_jobs(work: Coroutine[Any, Any, T]) -> T:
+def _finish(work: Coroutine[Any, Any, None]) -> None:
+    """Runs the worker without an event loop. It then starts a loop for each async task."""
+    with suppress(StopIteration):
+        work.send(None)
+        raise AssertionError("a job awaited something outside of its own event loop")
+
+
+async def _deferred(work: Coroutine[Any, Any, T]) -> T:
+    """The requests of `work` run no jobs."""
     token = _DEFERRED.set(True)
     try:
-        return asyncio.run(work)
+        return await work
     finally:
         _DEFERRED.reset(token)
 

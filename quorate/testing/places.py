@@ -52,7 +52,7 @@ def calling_place() -> str:
         if is_of_user(code.co_filename) and (thread_id or code.co_flags & COROUTINE):
             return place_of(code.co_filename, frame.f_lineno, code.co_name)
         frame = frame.f_back
-    task = asyncio.current_task()
+    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     origin = None if task is None else getattr(task.get_coro(), "cr_origin", None)
     return next((place_of(*made) for made in origin or () if is_of_user(made[0])), "")
 

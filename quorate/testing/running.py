@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import math
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -14,17 +14,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import msgspec
 
 from .. import payloads
+from ..attempts.endless import LOCK_OWNERS
 from ..attempts.failures import retry_after_ms, text_of, trace_of, type_name
 from ..context import CURRENT
+from ..durable.function import STEP
+from ..durable.names import _PARTS
 from ..errors import BeginAgain, NonRetryable, RetryLater
-from ..wire.parsing.origins import split_origin
 from ..wire.parsing.payload import given
 from .attempt import run_alone
 from .memory_store import MemoryStore
 from .stub import ContextStub, HasLeft
 
 if TYPE_CHECKING:
+    from ..durable.called import Called
     from ..durable.store import Said
+    from ..requests import JobRequest
     from ..tasks import Task
     from ..wire.durable import MoveAnswer
     from ..wire.frames.from_node import Assignment
@@ -75,14 +79,20 @@ Outcome = Completed | Failed | None  # None: the attempt was stopped
 
 class Run:
     """The attempts of one job, and what its function keeps between them. `events` were sent between
-    the job's submission and its first attempt."""
+    the job's submission and its first attempt. `run_call` runs the job of a `ctx.call`."""
 
     def __init__(
-        self, task: Task[Any], assignment: Assignment, events: Iterable[tuple[str, Any]] = ()
+        self,
+        task: Task[Any],
+        assignment: Assignment,
+        events: Iterable[tuple[str, Any]],
+        run_call: Callable[[Run, Called], Awaitable[Any]],
     ) -> None:
         self.assignment = assignment  # of the latest attempt
         self._task = task
-        self._raw = split_origin(assignment.payload)[0]
+        self._raw = b""
+        self._run_call = partial(run_call, self)
+        self.undos: list[tuple[JobRequest, str]] = []  # with the id of the called job
         self._postponed = 0
         self._context: ContextStub | None = None
         self._store = EagerStore()
@@ -96,14 +106,21 @@ class Run:
         """Whether the job's pause must not be skipped, because another attempt would be in vain."""
         return self.is_away or self._postponed >= POSTPONED_MAX
 
-    async def attempt(self) -> Outcome:
+    async def attempt(self, payload: bytes) -> Outcome:
+        """`payload` is the job's payload with its secrets filled in."""
+        self._raw = self._raw or payload
         if self.is_away:  # the test has moved the clock to the end of the wait
             self._store.jump(self._store.away_seconds)
         self.is_away = self._is_stopped = self._has_ended = False
         context = self._context = self._next_context()
+        # A job that is submitted inside a step of another job is not part of that step.
+        step, parts, owners = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
         try:
             outcome = await self._outcome(context)
         finally:
+            STEP.reset(step)
+            _PARTS.reset(parts)
+            LOCK_OWNERS.reset(owners)
             self._interrupt = lambda: None
         if self._is_stopped:
             return None
@@ -133,7 +150,7 @@ class Run:
             return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
         except BeginAgain as again:
             self._raw = given(payloads.encode(again.payload))
-            self._store = EagerStore.after(self._store)
+            self._store, self.undos = EagerStore.after(self._store), []
             return self._postpone(context, again)
         except RetryLater as later:
             return self._postpone(context, later)
@@ -163,7 +180,7 @@ class Run:
         )
         context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
         context.recorder.non_retryable = self._task.non_retryable
-        context.recorder.store = self._store
+        context.recorder.store, self._store.run_call = self._store, self._run_call
         self._interrupt = context.request_stop
         while self._early_events:
             self._store.send(*self._early_events.pop(0))

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
@@ -25,6 +27,8 @@ from quorate import (
     QuorateError,
     RetryLater,
     Scheduler,
+    Secret,
+    SyncContext,
     Worker,
 )
 from quorate.errors import (
@@ -102,6 +106,26 @@ def make_shop(nodes: str = "http://127.0.0.1:1") -> Shop:
         )
         return [event and event.payload for event in events]
 
+    @app.task()
+    def plain_parent(value: int) -> int:
+        return int(app.submit_sync("note", value).result()) + 1
+
+    @app.task()
+    async def charge(amount: int) -> int:
+        return amount
+
+    @charge.undo
+    async def refund(job: EndedJob) -> None:
+        ran.append(("refund", job.output))
+        if job.output == 1:
+            fixed.set()
+
+    @app.task()
+    async def trip(ctx: Context) -> None:
+        await ctx.call("flight", charge, 1)
+        await ctx.call("hotel", charge, await ctx.call("rate", flaky, 1))
+        await ctx.call("car", "note", "bad")
+
     @app.on("order:*")
     @app.task()
     async def react(event: str, body: Any) -> Any:
@@ -139,7 +163,7 @@ async def on(request: pytest.FixtureRequest) -> AsyncIterator[Backend]:
 
             yield Backend(*shop, held, advance)
         return
-    async with local_node() as url:
+    async with local_node(encryption_key="5e" * 32) as url:
         shop = make_shop(url)
         client = shop.app.client
 
@@ -285,6 +309,24 @@ async def test_a_follow_up_gets_the_ended_job(
 
 async def test_a_job_can_wait_for_the_jobs_that_it_submits(on: Backend) -> None:
     assert await (await on.app.submit("parent", 4)).result() == 6
+    assert await (await on.app.submit("plain_parent", 4)).result() == 5
+
+
+async def test_a_call_is_a_job_with_its_own_retries_and_undo(on: Backend) -> None:
+    with pytest.raises(JobFailed, match="a bad value") as failed:
+        await (await on.app.submit("trip")).result()
+    assert failed.value.error_type == "JobFailed"
+    await asyncio.wait_for(on.fixed.wait(), 20)
+    assert on.ran == [(1, 0, None), (2, 1, "first"), "bad", ("refund", 2), ("refund", 1)]
+
+
+async def test_a_task_gets_the_value_of_a_secret(on: Backend) -> None:
+    with pytest.raises(JobFailed) as failed:
+        await (await on.note(Secret("mail"))).result()
+    assert failed.value.error_type == "SecretMissing"
+    await on.app.client.secrets.set("mail", "hunter22")
+    await (await on.note(Secret("mail"))).wait(20)
+    assert on.ran == ["hunter22"]
 
 
 async def test_a_workflow_passes_results_on(on: Backend) -> None:
@@ -492,6 +534,57 @@ async def test_what_needs_a_real_node_is_refused() -> None:
         await handle.status()
 
 
+async def test_closing_the_application_keeps_it_in_memory() -> None:
+    """The lifespan of a web application does that, also in tests."""
+    app, ran, _ = make_shop()
+    before = app.client
+    with eager(app):
+        await app.close()
+        await app.submit("note", 1)
+    assert ran == [1] and app.client is before
+
+
+def test_a_plain_function_calls_a_plain_task_in_the_thread_of_the_test() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task()
+    def where() -> str:
+        return threading.current_thread().name
+
+    @app.task()
+    def caller(ctx: SyncContext) -> str:
+        return ctx.call("where", where)
+
+    with eager(app) as jobs:
+        assert caller.submit_sync().result() == threading.current_thread().name
+    assert [job.name for job in jobs] == ["caller", "where"]
+
+
+def test_each_thread_runs_its_own_jobs() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task()
+    def where() -> int:
+        return threading.get_ident()
+
+    def runs_here(_: int) -> bool:
+        return where.submit_sync().result() == threading.get_ident()
+
+    with eager(app), ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(runs_here, range(40)))
+
+
+async def test_a_called_job_that_waits_is_refused() -> None:
+    app, _, _ = make_shop()
+
+    @app.task()
+    async def caller(ctx: Context) -> None:
+        await ctx.call("approval", "approve")
+
+    with eager(app), pytest.raises(JobFailed, match=r"cannot suspend a `ctx\.call`"):
+        await (await caller.submit()).result()
+
+
 def test_the_node_is_released_after_the_block() -> None:
     app, _, _ = make_shop()
     with eager(app) as jobs:
@@ -510,3 +603,6 @@ def test_submitted_follows_the_same_rules_without_running_anything() -> None:
             app.submit_sync("note", 3, key="k", on_conflict="reject")
     assert [(job.payload, job.status) for job in jobs] == [(1, "cancelled"), (2, "pending")]
     assert ran == []
+    with submitted(app) as jobs:
+        app.submit_sync("note", Secret("mail"))
+    assert jobs[0].payload == Secret("mail")

@@ -70,4 +70,4 @@ def test_the_small_services_pass_their_tests(tmp_path: Path) -> None:
     done = subprocess.run(
         command, check=False, env=env, cwd=tmp_path, capture_output=True, text=True
     )
-    assert "11 passed" in done.stdout, done.stdout + done.stderr
+    assert "12 passed" in done.stdout, done.stdout + done.stderr
