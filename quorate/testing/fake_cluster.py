@@ -38,7 +38,7 @@ from ..views import FINISHED, EndedJob
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.many_jobs import TAKES_HEADER
 from ..wire.parsing.origins import split_origin
-from ..wire.parsing.references import named_in
+from ..wire.parsing.references import EXPLICIT, named_in
 from . import fake_questions
 from .places import note_submission
 from .running import Completed, Failed, Outcome, Run, has_loop
@@ -645,7 +645,7 @@ class FakeCluster:
         try:
             return await filling if has_loop() else asyncio.run(filling)
         except SecretMissing as error:
-            if secret.EXPLICIT in payload:
+            if payload.find(EXPLICIT) >= 0:
                 raise
             logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
             return payload
