@@ -189,7 +189,7 @@ class SyncCalendars:
 
 class SyncEvents:
     def send(self, name: str, payload: Any=..., *, ttl: Duration | None=None) -> SentEvent:
-        """Every step that waits for this event returns `payload`, and so does each that begins to wait within `ttl` (a day). The jobs that rules have for it begin once."""
+        """Every step that waits for this event returns `payload`, and so does each that begins to wait within `ttl` (a day, at most 90). Durable functions get every event since their job was created. The event takes effect once, also if the request has to be repeated."""
         ...
 
 class SyncLocks:
@@ -263,7 +263,7 @@ class SyncTemplates:
         """Stores what an application declares. What it has brought last changes nothing when it comes again, whatever version is used by now."""
         ...
     def rollback(self, name: str, version: int | str | None=None, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False) -> ActivatedTemplate:
-        """`activate`, without a version of the one that was used before: called twice, it goes back by two. Conflict if there is none."""
+        """`activate`, without a version of the one that was used before: called twice, it goes back by two. Conflict if there is none. It restores parameters and options, never the code of a task."""
         ...
     def activate(self, name: str, version: int | str, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False) -> ActivatedTemplate:
         """Uses this version from now on, by its number or a tag. `pending`: for what waits, too; `replay_failed`: and for the jobs that have failed since it was replaced. Conflict if somebody has chosen another version before all have followed."""
