@@ -196,6 +196,14 @@ def job(state: State, job_id: int) -> JobView | None:
     return _with_locks(state, view)
 
 
+def queue_of(state: State, job_id: int) -> str | None:
+    """The queue of a live job or dead letter, at a fraction of the cost of `job`."""
+    row = state.tables.jobs.get(job_id)
+    if row is None and (dead := state.tables.dead.get(job_id)) is not None:
+        row = dead.job
+    return None if row is None else row.kind.spec.queue
+
+
 def _with_locks(state: State, view: JobView) -> JobView:
     turn = state.tables.turns.get(view.id)
     if turn is not None:

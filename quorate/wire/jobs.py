@@ -34,7 +34,7 @@ from .parsing.job_fields import (
     WorkerLabels,
     work,
 )
-from .parsing.limits import DEPENDENCIES_MAX
+from .parsing.limits import COUNT_MAX, DEPENDENCIES_MAX
 from .rules import Broken, Rule, Rules, needs, not_both, silent
 
 Status = Literal["pending", "running", "completed", "failed", "cancelled", "skipped"]
@@ -51,7 +51,7 @@ UniqueKey = Annotated[
     Meta(description="At most one live job has this key; see on_conflict."),
 ]
 AttemptNumber = Annotated[
-    int, Meta(ge=1, le=2**31, description="Of the assignment; an older one is refused.")
+    int, Meta(ge=1, le=COUNT_MAX, description="Of the assignment; an older one is refused.")
 ]
 JobId = Annotated[str, Meta(min_length=1, max_length=20)] | int
 

@@ -122,8 +122,8 @@ class CompareRequest(Request):
     """By name the digest of the content that each shall have. `source`: compared is what this
     application has brought last, else the active version."""
 
-    digests: Annotated[dict[PrintableLabel, Digest], Meta(max_length=COMPARED_MAX)]
-    source: PrintableLabel | None = None
+    digests: Annotated[dict[Label, Digest], Meta(max_length=COMPARED_MAX)]
+    source: Label | None = None
 
 
 class ActivateRequest(Request):

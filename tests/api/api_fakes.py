@@ -39,7 +39,14 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api import build_app
 from cluster.backup.source import Source
 from cluster.clock import GuardedClock, ManualClock
-from cluster.consensus import PeerStatus, ProposalOutcome, ReadError, ReadFailure, TransferError
+from cluster.consensus import (
+    MembershipError,
+    PeerStatus,
+    ProposalOutcome,
+    ReadError,
+    ReadFailure,
+    TransferError,
+)
 from cluster.consensus.observe import Health
 from cluster.history import History
 from cluster.machine import snapshot as machine_snapshot
@@ -186,7 +193,8 @@ class FakeRaft:
 
     async def remove_member(self, node_id: str, timeout_ms: int) -> None:
         self.change("remove", node_id)
-        del self.members[node_id]
+        if self.members.pop(node_id, None) is None:
+            raise MembershipError("not_a_member", f"{node_id} is not a member")
 
     def change(self, *change: str) -> None:
         """The next of the planned refusals, or it is done."""

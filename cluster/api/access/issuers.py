@@ -176,7 +176,10 @@ def _fits(wanted: str, value: Any) -> bool:
 
 def require_private(url: str) -> None:
     """Raises ProblemError unless nobody on the way can change what is said there."""
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError:  # such as a bracket that is not closed
+        parts = urlsplit("")
     host = parts.hostname or ""
     try:
         is_here = host == "localhost" or ip_address(host).is_loopback

@@ -81,8 +81,8 @@ def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int |
         return list(job_ids)
 
     def seen(job_id: int) -> bool:
-        view = views.job(state, job_id)
-        return view is None or who.sees(view.spec.queue)
+        queue = views.queue_of(state, job_id)
+        return queue is None or who.sees(queue)
 
     return [i if i is not None and seen(i) else None for i in job_ids]
 

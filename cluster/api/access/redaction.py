@@ -6,13 +6,13 @@ Works on the finished answer, whatever route it is of: what nobody has thought a
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from cluster.api.access.principals import WHO
+from cluster.api.http.numbers import decode_any_numbers
 from quorate.wire.placeholders import VALUE
 
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
@@ -40,7 +40,7 @@ def _hide(body: bytes) -> bytes:
     try:
         found = msgspec.json.decode(body)
     except msgspec.DecodeError:
-        found = json.loads(body)  # knows numbers beyond a double, e.g. 1e999
+        found = decode_any_numbers(body)
     return msgspec.json.encode(hidden(found))
 
 

@@ -242,7 +242,8 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
     if query.error:
         told = f"{query.error:.100}: {query.error_description:.300}"
         raise ProblemError("bad_request", f"the issuer let nobody in: {told}")
-    if attempt is None or not secrets.compare_digest(attempt.state, query.state):
+    state = query.state.encode(errors="replace")  # `compare_digest` takes ASCII texts only.
+    if attempt is None or not secrets.compare_digest(attempt.state.encode(), state):
         raise ProblemError(
             "bad_request",
             "this sign-on was not begun in this browser, or too long ago: begin again",

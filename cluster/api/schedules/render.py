@@ -12,6 +12,7 @@ from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.redaction import HIDDEN_FIELDS, hidden
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import encode_json
+from cluster.api.http.numbers import decode_any_numbers
 from cluster.api.render import NULL, retry_answer, seconds_or_none, time_field, time_text
 from cluster.api.schedules.intake import WEEKDAYS, is_drawn
 from cluster.api.schedules.links import NEEDS_NOTHING, callback_answer, links_of, needs_answer
@@ -227,8 +228,18 @@ def field_changes(
     before: wire.ScheduleDefinition, after: wire.ScheduleDefinition
 ) -> list[wire.FieldChange]:
     """The fields that differ, in the order of the document."""
-    old, new = (msgspec.json.decode(msgspec.json.encode(each)) for each in (before, after))
+    old, new = _values_of(before), _values_of(after)
     return [wire.FieldChange(name, old[name], new[name]) for name in new if old[name] != new[name]]
+
+
+def _values_of(definition: wire.ScheduleDefinition) -> dict[str, Any]:
+    """A payload may hold a number such as 1e999, which cannot be decoded and so stays text."""
+    text = msgspec.json.encode(definition)
+    try:
+        return msgspec.json.decode(text, type=dict[str, Any])
+    except msgspec.ValidationError:
+        values: dict[str, Any] = decode_any_numbers(text)
+        return values
 
 
 def change_text(changes: list[wire.FieldChange], before_ms: int, after_ms: int) -> str:

@@ -9,6 +9,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT
 from cluster.api.access.tenants import require_tenant
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.labels import check_label
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.templates.content import check, content_in
 from cluster.api.templates.finding import (
@@ -87,7 +88,7 @@ async def share_template(call: Call[wire.ShareRequest, Query]) -> wire.TemplateV
     row = find_own(call.services, call.path("name"))
     for place, tenant in enumerate(call.body.tenants):
         if tenant != ALL:
-            require_tenant(tenant, f"/tenants/{place}")
+            require_tenant(check_label(tenant, f"/tenants/{place}"), f"/tenants/{place}")
     tenants = tuple(dict.fromkeys(call.body.tenants))
     await change(call.services, ShareTemplate(row.name, tenants))
     row = find_own(call.services, call.path("name"))

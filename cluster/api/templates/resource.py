@@ -70,7 +70,7 @@ from quorate.wire.template_content import digest_of
 from quorate.wire.workflows import WorkflowView
 
 TENANT_BYTES_MAX = BYTES_MAX // 8
-NAMES = {"name": Label, "tag": wire.VersionTag}
+NAMES = {"name": Label, "tag": Label}
 routes = Routes("templates", NAMES)
 ONE = "/v1/templates/{name}"
 
@@ -219,7 +219,13 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
     return view_of(services, row, stored)
 
 
-@routes.add("PUT", f"{ONE}/tags/{{tag}}", "Let a tag stand for a version", need=OPERATE_TENANT)
+@routes.add(
+    "PUT",
+    f"{ONE}/tags/{{tag}}",
+    "Let a tag stand for a version",
+    need=OPERATE_TENANT,
+    places={**NAMES, "tag": wire.VersionTag},
+)
 async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     """A version with a tag is kept."""
     row, tag = find_own(call.services, call.path("name")), call.path("tag")

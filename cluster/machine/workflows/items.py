@@ -19,9 +19,10 @@ from cluster.machine.levels import CORRECTIONS
 from cluster.machine.workflows.commands import ITEM, StepPlan
 from cluster.machine.workflows.judging import (
     StepError,
+    inputs_of,
     items_of,
-    payload_of,
     payloads_of,
+    pieces_of,
     require_levels,
 )
 from cluster.machine.workflows.table import Workflow
@@ -46,9 +47,11 @@ def lay_out(level: int, flow: Workflow, place: int) -> Steps[int]:
         step.items, step.total = payloads[::-1], len(payloads)
         return size
     yield
-    frame = _frame(level, flow, plan)
-    if len(frame) > 2 and items:
-        payload_of(level, flow, plan, bytes(max(items, key=len)))
+    inputs = inputs_of(level, flow, plan)
+    pieces = _frame_pieces(plan, inputs)
+    if len(pieces) > 2 and items:
+        pieces_of(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
+    frame = tuple(map(b"".join, pieces)) if items else ()
     around = len(items) * sum(map(len, frame))
     size = _checked(around + (len(frame) - 1) * sum(map(len, items)))
     for start in range(0, len(items), READ_AT_ONCE):
@@ -68,14 +71,14 @@ def _checked(size: int) -> int:
     return size
 
 
-def _frame(level: int, flow: Workflow, plan: StepPlan) -> tuple[bytes, ...]:
+def _frame_pieces(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]:
     """What stands around the item in each payload; also between, if it is there more than once."""
     ends = [-1, *(at for at, place in enumerate(plan.inputs) if place == ITEM), len(plan.inputs)]
     parts = [
         replace(plan, texts=plan.texts[before + 1 : at + 1], inputs=plan.inputs[before + 1 : at])
         for before, at in pairwise(ends)
     ]
-    return tuple(payload_of(level, flow, part) for part in parts)
+    return [pieces_of(part, inputs) for part in parts]
 
 
 def _text(flow: Workflow, plan: StepPlan) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
 import msgspec
@@ -112,20 +112,31 @@ def _cause(step_id: str, step: Step, edge: Edge) -> str:
     return f"{text}: {step.reason}" if step.reason else text
 
 
+def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
+    """The text for each reference to another step, read once however often it is repeated."""
+    places = sorted(set(plan.inputs) - {ITEM})
+    return {place: as_data(level, _told(level, flow, place)) for place in places}
+
+
+def pieces_of(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
+    """The pieces of a payload. Its size is checked before anybody joins them, because a step may
+    repeat a large output thousands of times. Raises StepError."""
+    pieces = [plan.texts[0]]
+    for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
+        pieces += (item if place == ITEM else inputs[place], text)
+    if plan.inputs and (size := sum(map(len, pieces))) > PAYLOAD_BYTES_MAX:
+        raise StepError(
+            f"the outputs that it is given have {size} bytes; {PAYLOAD_BYTES_MAX} are "
+            "allowed: return references to large results"
+        )
+    return pieces
+
+
 def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
     """The payload of a job. Raises StepError."""
     if not plan.inputs:
         return plan.texts[0]
-    parts = [plan.texts[0]]
-    for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        parts += (item if place == ITEM else as_data(level, _told(level, flow, place)), text)
-    payload = b"".join(parts)
-    if len(payload) > PAYLOAD_BYTES_MAX:
-        raise StepError(
-            f"the outputs that it is given have {len(payload)} bytes; {PAYLOAD_BYTES_MAX} are "
-            "allowed: return references to large results"
-        )
-    return payload
+    return b"".join(pieces_of(plan, inputs_of(level, flow, plan), item))
 
 
 def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:

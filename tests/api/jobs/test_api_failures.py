@@ -9,6 +9,7 @@ import pytest
 from cluster.actors.services import AttemptError
 from cluster.actors.slices import SLICE_MS
 from cluster.api.jobs.dead_letters.groups import OLD_MS, Scans, cleaned
+from cluster.api.jobs.many import payload_merge
 from cluster.api.jobs.many.payload_merge import mended, merged
 from cluster.clock.system import ManualClock
 from cluster.machine.state import State
@@ -103,6 +104,14 @@ async def test_a_payload_that_would_be_too_large_is_refused_before_anything_is_d
     answer = await api("POST", "/v1/dlq/replay", body)
     assert answer.code == "payload_too_large"
     assert (await api.get("/v1/dlq/groups"))["count"] == 7
+
+
+async def test_a_change_is_not_copied_into_payloads_without_bound(api, causes, monkeypatch):
+    monkeypatch.setattr(payload_merge, "GROWTH_BYTES_MAX", 5_000)
+    change = {"payload_merge": {"text": "x" * 1_000}}
+    answer = await api("POST", "/v1/dlq/replay", {"all": True, **change})
+    assert (answer.code, answer.pointer) == ("payload_too_large", "/payload_merge")
+    assert (await api("POST", "/v1/dlq/replay", {"ids": causes[:4], **change})).json["count"] == 4
 
 
 async def test_fields_are_merged_into_objects_only(api):

@@ -26,6 +26,7 @@ from quorate.wire.parsing.payload import ABSENT, mark_of, marked
 from quorate.wire.parsing.references import respelled
 
 Fields = Mapping[str, Raw]
+GROWTH_BYTES_MAX = 64 << 20  # that one request adds to all payloads together
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
@@ -40,21 +41,23 @@ def mended(job_id: int, payload: bytes, changes: Fields) -> bytes:
     return marked(respelled(merged(payload, changes), payload), mark_of(payload))
 
 
-def merged(payload: bytes, changes: Fields) -> bytes:
+def merged(payload: bytes | Raw, changes: Fields) -> bytes:
     """An object with these fields; what is not named stays as it was written. In place of what is
-    no object comes one."""
+    no object comes one.
+
+    Inner values stay views of the request. A copy at each level would multiply a deep change."""
     try:
         fields = _fields_of(payload)
     except msgspec.MsgspecError:
         fields = {}
     for name, change in changes.items():
-        text = bytes(change).strip()
-        if text == b"null":
+        start = bytes(memoryview(change)[:4])  # The decoder has cut off the blanks.
+        if start == b"null":
             fields.pop(name, None)
-        elif text.startswith(b"{"):
-            fields[name] = Raw(merged(bytes(fields.get(name, b"")), _fields_of(text)))
+        elif start.startswith(b"{"):
+            fields[name] = Raw(merged(fields.get(name, b""), _fields_of(change)))
         else:
-            fields[name] = Raw(text)
+            fields[name] = change
     return encode_json(fields)
 
 
@@ -64,7 +67,7 @@ async def replay_merged(
     """As `propose_in_parts`, with a payload of its own for each job that had one. Raises
     ProblemError before anything is done if a payload has no fields or would be too large."""
     by_payload: dict[bytes, list[int]] = {}
-    slices = Slices(services.clock)
+    slices, grown = Slices(services.clock), 0
     for job_id in job_ids:
         await slices.step()
         view = views.job(services.raft.state, job_id)
@@ -77,6 +80,13 @@ async def replay_merged(
         )
         if text and text not in by_payload:
             check_payload(text, services.settings)
+            grown += len(text) - len(view.payload if view is not None else b"")
+            if grown > GROWTH_BYTES_MAX:
+                told = (
+                    f"the change is copied into each payload, which would add over "
+                    f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
+                )
+                raise ProblemError("payload_too_large", told, pointer="/payload_merge")
         by_payload.setdefault(text, []).append(job_id)
     codes: dict[int, int] = {}
     parts = _parts(by_payload)
