@@ -144,6 +144,7 @@ REJECTED: dict[Rejected, tuple[str, str]] = {
         "bytes, with the fields in the same order",
     ),
     Rejected.STALE_VERSION: ("version_mismatch", "it was changed since you read it: read it again"),
+    Rejected.TENANT_DELETED: ("conflict", "its tenant has been deleted since"),
     Rejected.FULL: ("conflict", "too many of these exist or wait already"),
     Rejected.UNKNOWN: ("not_found", "nothing has this name"),
 }

@@ -120,7 +120,8 @@ async def question(caller: Caller) -> Names:
     listed = await caller.must("GET", "/v1/questions?limit=500")
     (asked,) = (each for each in listed["items"] if each["job_id"] == names["job_id"])
     row = caller.site.node.raft.state.tables.functions.questions.find(int(asked["id"]))
-    return names | {"question_id": asked["id"], "link": f"{row.id}-{row.secret}"}
+    secret = caller.site.node.services.data_keys.opened_text(row.secret)
+    return names | {"question_id": asked["id"], "link": f"{row.id}-{secret}"}
 
 
 async def undo_entry(caller: Caller) -> Names:
@@ -303,6 +304,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/hooks/{name}": Example(hook, {"body": "b"}, headers={"X-Gitlab-Token": HOOK_SECRET}),
     "POST /v1/checkins/{name}/{secret}": Example(body={"body": "b"}),
     "POST /v1/checkins/{name}/{secret}/{ending}": Example(body={"body": "b"}),
+    "PUT /v1/secrets/{name}": Example(variants=({"value": "x" * 8, "tasks": ["t"]},)),
     "PUT /v1/channels/{name}": Example(body={"kind": "webhook", "url": "{receiver}"}),
     "PUT /v1/alerts/{name}": Example(body={"watch": "waiting", "limit": 10**6, "queue": "{queue}"}),
     "POST /v1/locks/{name}": Example(nothing, {"owner": "o", "ttl_seconds": 600}),

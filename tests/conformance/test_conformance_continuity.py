@@ -231,7 +231,7 @@ async def an_open_circuit_breaker(caller: Caller) -> AsyncIterator[None]:
 
 @kind
 async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
-    await caller.must("PUT", "/v1/secrets/s", {"value": "x" * 8})
+    await caller.must("PUT", "/v1/secrets/s", {"value": "x" * 8, "tasks": ["echo"]})
     await caller.must("PUT", "/v1/channels/c", {"kind": "webhook", "url": caller.site.receiver})
     await caller.must("PUT", "/v1/alerts/a", {"watch": "waiting", "limit": 10**6, "queue": "*"})
     address = (await caller.must("PUT", "/v1/checkins/c", FAR))["path"]
@@ -248,6 +248,7 @@ UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
     "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
     "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",
+    "past_events": "From feature level 12 on it is empty, and `backlogs` has its rows.",
     "relays": "It needs a database; see test_outbox_kills.",
     "stopping": "A row lasts only until a worker has stopped a cancelled job; see test_holding.",
 }

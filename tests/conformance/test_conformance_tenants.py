@@ -75,6 +75,12 @@ FILLED_BY: dict[str, list[Filling]] = {
     ],
     "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
     "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
+    "backlogs": [
+        Filling("POST /v1/events/{name}", {
+            f"{MACHINE}.durable.retention.BYTES_MAX": 300 * LIMIT,
+            f"{MACHINE}.durable.retention.BYTES_SHARE": 300 * SHARE,
+        })
+    ],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
     "past_pools": [
         Filling("DELETE /v1/workers/{worker_id}", _small("workers.pools", "PAST_MAX", "PAST_SHARE"))
@@ -93,6 +99,9 @@ NOT_FILLED: dict[str, str] = {
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",
     "questions": "Open ones count with `functions`. An ended one is only a note for late answers.",
+    "secret_bindings": "It has no limit of its own: a row belongs to a secret.",
+    "past_events": "From feature level 12 on it is empty, and `backlogs` has its rows.",
+    "asked_topics": "Its limit counts for each tenant by itself.",
     "relays": "Its limit counts for each tenant by itself.",
     "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
     "incidents": "Only the leader opens incidents; see test_many_alerts.",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -32,7 +32,9 @@ from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.access import views as access_views
 from cluster.machine.base.shares import prefix_owner
+from cluster.machine.commands import JobGroup
 from cluster.machine.events import Event
+from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.workflows.conditions import Condition, unmet
 from quorate.wire.base import Page
@@ -176,10 +178,25 @@ async def start_jobs(
             if options.keys_per_queue and request.unique_key is not None:
                 request.unique_key = keys_apart(request.queue, request.unique_key)
             groups.append(group_alone(request, services.clock.now_ms(), services.settings))
+            if who.queues and not all(map(who.sees, _queues_of(groups[-1]))):
+                raise ProblemError(
+                    "forbidden",
+                    f"Rule {shown(row.name)!r} would start a job for this event in a queue that "
+                    "this key is not for. Nothing was sent. Use a key that includes the "
+                    "rule's queues.",
+                )
             keys.append(said_of(request))
         return [*map(str, ids_of(await start(services, groups, key, keys)))]
     finally:
         WHO.set(who)
+
+
+def _queues_of(job: JobGroup | Callback | None) -> Iterator[str]:
+    """Of a job and of all its follow-up jobs."""
+    if job is not None:
+        yield job.spec.queue
+        for follow_up in ("on_success", "on_failure"):
+            yield from _queues_of(getattr(job, follow_up, None))
 
 
 async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:
@@ -188,7 +205,12 @@ async def start_late(services: Services, known: Iterable[Rule], event: Event) ->
     names, job_ids = {row.name for row in known}, list[str]()
     for row in rules_for(services, event.name):
         if row.name not in names and row.began_ms <= event.sent_ms:
-            job_ids += await _start_kept(services, row, event)
+            try:
+                job_ids += await _start_kept(services, row, event)
+            except ProblemError as problem:
+                # The event has been delivered, and counts as sent before a rule it may not start.
+                if problem.code != "forbidden":
+                    raise
     return job_ids
 
 
