@@ -23,7 +23,7 @@ from msgspec import Raw
 
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
-from quorate.cli.secret_option import with_secrets
+from quorate.cli.secret_option import with_explicit_references, with_secrets
 from quorate.errors import NotFound, PayloadInvalid, ValidationError
 from quorate.outbox import Relay, table_sql
 from quorate.testing import local_node
@@ -211,6 +211,11 @@ async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path
         await rig.client.transport.json("PATCH", "/v1/schedules/s", {"payload": [shown[0], 1]})
         await rig.client.transport.json("POST", "/v1/schedules/s/trigger", {})
         assert await rig.seen() == [VALUE, 1]
+
+        imported = with_explicit_references({**nightly, "payload": {"KEY": "secret://mailkey"}})
+        await rig.client.transport.json("PUT", "/v1/schedules/imported", imported)
+        await rig.client.transport.json("POST", "/v1/schedules/imported/trigger", {})
+        assert await rig.seen() == {"KEY": VALUE}
 
         with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
             database.executescript(table_sql("sqlite"))

@@ -29,6 +29,7 @@ from ...wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
 from ...wire.schedules import ScheduleView
 from ..options import UsageError
 from ..output import complain
+from ..secret_option import with_explicit_references
 from .import_files import Source
 from .import_formats import machine_zone
 
@@ -312,10 +313,10 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
         step = stored[schedule_id]
         path = path_of("schedules", schedule_id)
         if step.does == "create":
-            await client.transport.json("PUT", path, step.body)
+            await client.transport.json("PUT", path, with_explicit_references(step.body))
         elif step.does == "change":
             told = {n: value for n, value in step.changes.items() if n not in ("paused", "note")}
-            await client.transport.json("PATCH", path, told)
+            await client.transport.json("PATCH", path, with_explicit_references(told))
         if step.resumes:
             await client.schedules.resume(schedule_id)
 
