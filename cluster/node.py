@@ -25,6 +25,7 @@ from cluster.actors.leader_metrics import Leading
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_places import require_places
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
+from cluster.actors.maintenance.dead_step_pruner import DeadStepPruner
 from cluster.actors.maintenance.leader_watch import LeaderWatch
 from cluster.actors.maintenance.upgrader import Upgrader
 from cluster.actors.payloads.sealing import Sealer
@@ -36,6 +37,7 @@ from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services import Services
+from cluster.actors.step_room import StepRoom
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_watch import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -214,6 +216,7 @@ class Node:
         self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
         on_time = PromptLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
+        self.step_pruner = DeadStepPruner(raft, proposer, StepRoom(lambda: raft.state))
         return Supervisor(
             [
                 self.corrector,
@@ -222,6 +225,7 @@ class Node:
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
                 Detector(raft, proposer, registry, clock, ttl_ms),
                 self.pruner,
+                self.step_pruner,
                 ReleaseWatch(raft, proposer, clock, ready, settings.release_wait_seconds),
                 self.upgrades,
                 *alert_duties(settings, raft, proposer, clock, registry, self.polls, ready),
@@ -248,7 +252,7 @@ class Node:
             "proposed_commands": self.proposer.commands_total,
             "fast_lane_submissions": self.serving.submitted_total,
             "assigned_jobs": self.dispatcher.assigned_total,
-            "dead_letters_dropped": self.pruner.purged_total,
+            "dead_letters_dropped": self.pruner.purged_total + self.step_pruner.purged_total,
             "actor_restarts": self.leader_duties.restarts_total,
             "listener_errors": raft.listener_errors_total,
         }

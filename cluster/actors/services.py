@@ -15,6 +15,7 @@ from msgspec import Struct
 from cluster.actors.backlogs import Backlogs
 from cluster.actors.proposals.under_way import UnderWay
 from cluster.actors.scaling.scaling import Scaling
+from cluster.actors.step_room import StepRoom
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.assigned import Assigned
@@ -147,6 +148,8 @@ class Services:
     )
 
     def __post_init__(self) -> None:
+        self.step_room = StepRoom(lambda: self.raft.state)
+        self.metrics.add_gauges(self.step_room.gauges)
         self.scaling = Scaling(
             self.raft, self.ready, self.registry, self.clock, self.history.totals,
             self.settings.scaling_target_seconds,

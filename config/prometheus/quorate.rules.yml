@@ -68,6 +68,22 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full"
           description: The node goes on by itself once there is space.
 
+      - alert: QuorateStepResultsNearlyFull
+        expr: max by (job) (quorate_step_results_fill_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Durable functions have used most of the room for step results
+          description: New functions will soon wait. Cancel functions, or purge dead letters.
+
+      - alert: QuorateStepResultsFull
+        expr: max by (job) (quorate_step_results_fill_ratio) >= 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: New durable functions wait, because there is no room for their step results
+          description: Other jobs go on. Cancel functions, or purge dead letters.
+
       - alert: QuorateWorkersLost
         expr: max by (job) (increase(workers_lost_total[15m])) > 0
         labels: {severity: warning}

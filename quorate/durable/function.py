@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from .. import payloads, secret
 from ..durations import Duration, to_seconds
-from ..wire.durable import MoveAnswer, StepView
+from ..wire.durable import STEPS_MAX, MoveAnswer, StepView
 from ..wire.parsing.payload import given
 from . import names, raised, sending
 from .names import Name, StepNameError
@@ -63,6 +63,8 @@ class Function:
         self._knows_past = False
         self._saving: dict[bytes, asyncio.Future[None]] = {}  # ends, until the store has answered
         self._looking = asyncio.Lock()
+        self._asking_for_room = asyncio.Lock()
+        self._room_asked_at = -math.inf
         self._last_wait = context.attempt * NUMBERS
         self.calls = 0  # that have begun
         self.open = 0  # of them
@@ -140,11 +142,24 @@ class Function:
 
     async def _read_past(self) -> None:
         await self._past.ready()
-        self._knows_past = True
         self.waits.holds = self._past.holds
+        if not (self._past.seen or self._past.opened):
+            await self._wait_for_room()  # The room that is left is for functions that have begun.
+        self._knows_past = True
         if self.expects_past:
             self.expects_past = False
             self._held = [] if self._past.seen else self._held
+
+    async def _wait_for_room(self) -> None:
+        """Returns when the cluster can save another step. This is a wait like any other: it takes
+        no slot, and the function may leave its worker. Clean-up after a cancellation goes on."""
+        while (pause := self._past.room_pause_seconds) and not self._context.cancelled:
+            since = self.store.time()
+            await self.waits.until(since + pause)
+            async with self._asking_for_room:  # One request serves all parallel steps.
+                if self._room_asked_at <= since:
+                    await self.look()
+                    self._room_asked_at = self.store.time()
 
     @property
     def _is_lost(self) -> bool:
@@ -210,6 +225,8 @@ class Function:
             has_company = self.open > 1 and said.kind in ENDS
             answer = await (self._save(said) if has_company else self.store.say(said))
             if answer.code in ("", "news"):
+                if answer.number:
+                    self._past.room_pause_seconds = answer.room_pause_seconds
                 has_missed = self._past.was_saved(answer.number)
                 if answer.number and said.kind in ENDS:
                     if has_missed and has_company:
@@ -219,10 +236,7 @@ class Function:
                         await self._live.turn(answer.number)
                 return answer
             if answer.code in FULL:
-                if said.kind == "call":  # the jobs that have the room may need this slot
-                    await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
-                else:  # a result would be lost if the function left
-                    await asyncio.sleep(FULL_PAUSE_SECONDS)
+                await self._pause_after_refusal(said)
                 continue
             if answer.code == "again":  # something else that was said with it was refused
                 continue
@@ -230,6 +244,17 @@ class Function:
                 await self._context.wait_cancelled()  # the worker will hear that it is lost
                 raise asyncio.CancelledError(answer.detail)
             raise StepRefused(f"{names.shown(said.name)!r}: {answer.detail}")
+
+    async def _pause_after_refusal(self, said: Said) -> None:
+        """The function gives up its slot meanwhile: the jobs that hold the room may need it."""
+        if said.kind == "call":
+            await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
+            return
+        self._context.waits(+1)
+        try:
+            await asyncio.sleep(FULL_PAUSE_SECONDS)  # A result would be lost if the function left.
+        finally:
+            self._context.waits(-1)
 
     async def _save(self, said: Said) -> MoveAnswer:
         saved = self._saving[said.name] = asyncio.get_running_loop().create_future()
@@ -278,6 +303,13 @@ class Function:
             tries.go_on_after(found.result)
             await self.waits.until(self._past.due_of(found) if found.due_seconds else 0.0)
         while True:
+            if self._past.room_pause_seconds:
+                await self._wait_for_room()
+            if self.known >= STEPS_MAX:
+                raise StepRefused(
+                    f"Step {names.shown(key)!r} was not started, because a job has at most "
+                    f"{STEPS_MAX} steps and waits. Raise BeginAgain to go on with none."
+                )
             if not self.store.is_held():
                 await held(self.store, self.say)
             token = STEP.set(key)

@@ -37,6 +37,7 @@ class Past:
         self.created_at = ""
         self.restarts = 0
         self.holds = False
+        self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
     async def ready(self) -> None:
         """Returns once it is read."""
@@ -64,6 +65,7 @@ class Past:
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.restarts, self.holds = answer.restarts, answer.holds
+        self.room_pause_seconds = answer.room_pause_seconds
 
     def was_saved(self, number: int) -> bool:
         """By this attempt, as the thing of that number; 0: it is none. Returns whether others had
@@ -81,6 +83,7 @@ class Past:
             after: int | None = self.seen
             while after is not None:
                 answer = await self._store.read(after, news=True)
+                self.room_pause_seconds = answer.room_pause_seconds
                 after = int(answer.next_cursor) if answer.next_cursor is not None else None
                 for item in answer.items:
                     if _is_open(item):

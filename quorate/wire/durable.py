@@ -30,6 +30,13 @@ Kind = Literal[
 Number = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 WaitNumber = Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]
 Seconds = Annotated[float, Meta(ge=0, le=WAIT_SECONDS_MAX)]
+RoomPause = Annotated[
+    float,
+    Meta(
+        description="If it is not 0, the cluster is short of room for step results. Start no step; "
+        "read the job's steps again after this many seconds."
+    ),
+]
 
 
 def _null() -> Raw:
@@ -102,6 +109,7 @@ class MoveAnswer(Answer, omit_defaults=True):
     detail: str = ""
     seconds: float = 0.0
     number: int = 0
+    room_pause_seconds: RoomPause = 0.0
 
 
 class MovesAnswer(Answer):
@@ -151,3 +159,4 @@ class StepsAnswer(Answer):
     holds: bool = False
     logged: list[int] = []
     is_stopping: bool = False
+    room_pause_seconds: RoomPause = 0.0

@@ -170,3 +170,24 @@ tests:
             exp_annotations:
               summary: The certificate of a expires in 13 days
               description: Replace its files; the node reads them without a restart.
+
+  - interval: 1m
+    input_series:
+      - {series: 'quorate_step_results_fill_ratio{job="quorate",instance="a"}', values: "0.5x9 0.9x9 1.01x9"}
+    alert_rule_test:
+      - {alertname: QuorateStepResultsNearlyFull, eval_time: 9m}
+      - alertname: QuorateStepResultsNearlyFull
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate}
+            exp_annotations:
+              summary: Durable functions have used most of the room for step results
+              description: New functions will soon wait. Cancel functions, or purge dead letters.
+      - {alertname: QuorateStepResultsFull, eval_time: 17m}
+      - alertname: QuorateStepResultsFull
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate}
+            exp_annotations:
+              summary: New durable functions wait, because there is no room for their step results
+              description: Other jobs go on. Cancel functions, or purge dead letters.

@@ -10,6 +10,7 @@ import msgspec
 
 from cluster.actors.payloads.data_keys import tenant_of
 from cluster.actors.services import Services
+from cluster.actors.step_room import ADVICE
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.api.access.tenants import shown
@@ -23,6 +24,7 @@ from quorate.wire.jobs import TimelineEvent
 
 NAMES_TOLD_MAX = 20
 WAITS_TOLD_MAX = 10
+NO_ROOM = f"the cluster is short of room for step results. {ADVICE}"
 
 
 def _read(name: bytes) -> Any:
@@ -76,14 +78,26 @@ def steps_for(
     return AdvanceFunctions(0, [Begin(0, 0, 0, kept)])
 
 
+def has_left_for_room(view: JobView) -> bool:
+    """Whether a function has left its worker before it saved anything. It does so only to wait for
+    room. Any other attempt that ends is recorded."""
+    if view.state != lifecycle.RETRYING or view.is_away or view.error_type:
+        return False
+    return all(each.number != view.attempt for each in view.attempts or ())
+
+
 def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     """What a function waits for, in words, and until when; 0: for as long as it takes."""
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
+    if services.step_room.pause_seconds(view.id):
+        # Until a job has saved something, nobody knows whether it is a durable function.
+        subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
+        yield f"{subject} start a step: {NO_ROOM}", 0
+    elif row and view.state == lifecycle.RUNNING and not functions.has_room(row, STEP_BYTES_MAX):
+        yield "a large result of its steps would have to wait for room", 0
     if row is None:
         return
-    if view.state == lifecycle.RUNNING and not functions.has_room(row, STEP_BYTES_MAX):
-        yield "results of its steps wait for room, which others give back when they end", 0
     for wait in row.waits[:WAITS_TOLD_MAX]:
         what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
         if wait.events:

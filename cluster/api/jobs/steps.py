@@ -144,10 +144,10 @@ def _number(
     """Adds the numbers of what was saved. A function has one request at a time, so of what it has
     ended by itself these are the last ones."""
     for job_id, places in saved.items():
-        number = AFTER_ALL
+        number, pause = AFTER_ALL, services.step_room.pause_seconds(job_id)
         for place in reversed(places):
             number = last_own(services, job_id, number)
-            answers[place] = replace(answers[place], number=number)
+            answers[place] = replace(answers[place], number=number, room_pause_seconds=pause)
 
 
 def last_own(services: Services, job_id: int, before: int) -> int:
@@ -296,6 +296,7 @@ def _answer(
         has_holds(services, view),
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
+        room_pause_seconds=services.step_room.pause_seconds(view.id),
     )
 
 

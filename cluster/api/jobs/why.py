@@ -16,7 +16,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE
 from cluster.api.access.tenants import shown, shown_task
 from cluster.api.jobs.lookup import find_job, parse_job_id
-from cluster.api.jobs.past_steps import waits_of
+from cluster.api.jobs.past_steps import NO_ROOM, has_left_for_room, waits_of
 from cluster.api.render import time_field, time_text, worker_text
 from cluster.api.routing import Call, Query, Routes
 from cluster.machine import views
@@ -106,6 +106,9 @@ def _not_due(services: Services, view: JobView) -> Iterator[Obstacle]:
     elif view.is_away:
         for text, due_ms in waits_of(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
+    elif has_left_for_room(view):
+        text = f"its first step has not started: {NO_ROOM}. It asks again at {until}"
+        yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
     elif view.state == lifecycle.RETRYING:
         message = shown_error(plain_text(services, view.error_message))
         what = ": ".join(part for part in (view.error_type, message) if part)[:200]

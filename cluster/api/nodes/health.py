@@ -32,6 +32,7 @@ def warnings_of(services: Services) -> list[str]:
         *services.clocks.warnings(),
         *services.vitals.warnings(),
         *services.proposer.overload.warnings(),
+        *services.step_room.warnings(),
         *services.fetcher.warnings(),
         *channel_warnings(services),
         *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),
@@ -55,8 +56,12 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
     wrong = failing(call.services)
     if wrong:
         raise ProblemError("not_ready", wrong)
+    # Every node has the same steps, so a lack of room is no reason to send clients elsewhere.
+    public = call.services.step_room.warnings()
     if call.query.verbose is None:
-        return HealthAnswer("ok")
+        return HealthAnswer("ok", warnings=public or None)
     checks = {name: not reason for name, reason in checks_of(call.services).items()}
     # Warnings name other nodes, addresses and folders.
-    return HealthAnswer("ok", checks, [] if WHO.get() == STRANGER else warnings_of(call.services))
+    return HealthAnswer(
+        "ok", checks, public if WHO.get() == STRANGER else warnings_of(call.services)
+    )

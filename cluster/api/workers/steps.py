@@ -37,6 +37,8 @@ def _begun(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
         return 0, False
     if state.tables.functions.find(item.job_id) is not None or state.level < RELAYS:
         return 0, False
+    if services.step_room.pause_seconds(item.job_id):
+        return 0, False
     return view.created_ms, has_holds(services, view)
 
 
@@ -67,8 +69,11 @@ def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes
 def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[int]:
     """Of what was saved; a function has one frame at a time, so these are its last ones."""
     numbers, last = [0] * len(moves), dict[int, int]()
+    room = services.step_room
+    is_ample = room.is_ample
     for place in range(len(moves) - 1, -1, -1):
-        if not codes[place]:
-            job_id = moves[place].job_id
+        job_id = moves[place].job_id
+        # A frame cannot tell a function to wait for room. The answer to a request does.
+        if not codes[place] and (is_ample or not room.pause_seconds(job_id)):
             numbers[place] = last[job_id] = last_own(services, job_id, last.get(job_id, AFTER_ALL))
     return numbers

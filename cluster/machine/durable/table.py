@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.records import lists_by_weight
+from cluster.machine.base.shares import prefix_owner
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.records import OWN, ROW_BYTES, SLEPT, Function, Record, Wait
 
@@ -28,6 +29,11 @@ SHARE = 4
 PREFIX = "p:"  # of past events among the keys that expire
 OF_NAME_MAX = 1_000  # events of one name that are kept
 EVENT_BYTES_MAX = 64 << 20  # of all events that are kept
+
+
+def tenant_of(job: Job) -> str:
+    """Whose share of the room the records of this job take."""
+    return prefix_owner(job.kind.spec.queue)
 
 
 class Functions:
@@ -63,8 +69,8 @@ class Functions:
 
     def new(self, job: Job) -> Function:
         """It is in the table as soon as it has anything."""
-        tenant, dot, _ = job.kind.spec.queue.partition(".")
-        return Function(job.id, tenant=self._tenants.setdefault(tenant, tenant) if dot else "")
+        tenant = tenant_of(job)
+        return Function(job.id, tenant=self._tenants.setdefault(tenant, tenant))
 
     def _count(self, row: Function, size: int) -> None:
         self.size_bytes += size
