@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from cluster.actors.forecast.shifts import Shifts
-from cluster.actors.scaling.labelled import LabelledPools
+from cluster.actors.scaling.same_code import LabelledPools
 from cluster.actors.scaling.scaling import names_of
 from cluster.history.crews import Queues
 from cluster.machine.model import WorkerSpec

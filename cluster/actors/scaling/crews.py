@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping, Set
 from itertools import chain
 from typing import NamedTuple
 
-from cluster.actors.scaling.labelled import LabelledPools
-from cluster.actors.scaling.same_code import SameCode
+from cluster.actors.scaling.same_code import LabelledPools, SameCode
 from cluster.machine.base.steps import Steps
 from cluster.machine.model import WorkerSpec
 from cluster.machine.state import State

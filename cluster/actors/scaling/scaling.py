@@ -11,11 +11,10 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.scaling.crews import crews
 from cluster.actors.scaling.demand import Lot, waiting
-from cluster.actors.scaling.labelled import LabelledPools
 from cluster.actors.scaling.lead import MAX_MS, Lead
 from cluster.actors.scaling.needs import Need, needs
 from cluster.actors.scaling.run_times import Read, RunTimes
-from cluster.actors.scaling.same_code import SameCode
+from cluster.actors.scaling.same_code import LabelledPools, SameCode
 from cluster.actors.slices import Slices
 from cluster.clock import Clock
 from cluster.machine.time.coming import Kind, coming
