@@ -271,13 +271,15 @@ class StreamLink:
             await outbox.wake.wait()
             for frame in outbox.frames():
                 await socket.send_bytes(frame)
+                # Only what was really sent may postpone a heartbeat: a round can be empty.
+                self._sent_at = loop.time()
             if self._draining and not self._drain_told:
                 self._drain_told = True
                 await socket.send_bytes(frames.encode(from_worker.Drain()))
             if self._heartbeat_due:
                 self._heartbeat_due = False
                 await socket.send_bytes(frames.encode(from_worker.Heartbeat()))
-            self._sent_at = loop.time()
+                self._sent_at = loop.time()
             if self._leaving:
                 await socket.send_bytes(frames.encode(from_worker.Bye()))
                 self._said_bye = True
