@@ -82,6 +82,7 @@ class Context(Calls):
         "attempt",
         "failures",
         "in_process",
+        "is_cleaning_up",
         "job_number",
         "max_retries",
         "name",
@@ -122,6 +123,8 @@ class Context(Calls):
         # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back) or
         # "lost" (another worker has it by now), "waiting" (it begins anew when its wait is over).
         self.stop_reason: StopReason | None = None
+        # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
+        self.is_cleaning_up = False
         self._left = checkpoint
         self._work_done: WorkDone | None = None
         self._function: Function | None = None
@@ -185,6 +188,28 @@ class Context(Calls):
     def cancelled(self) -> bool:
         """True once the job has to stop: cancelled, out of time, or handed back."""
         return self._cancelled
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the worker is ending this attempt. A clean-up is not limited in this way."""
+        return self._cancelled and not self.is_cleaning_up
+
+    @property
+    def will_resume(self) -> bool:
+        """Whether the attempt was stopped and a later one continues the function."""
+        reason = self.stop_reason
+        if reason not in ("shutdown", "timeout"):
+            return reason in ("lost", "waiting")
+        repeats = getattr(self._port, "repeats_of", None)
+        if repeats is not None and reason not in repeats(self):
+            return False
+        return reason == "shutdown" or self.failures < self.max_retries
+
+    @property
+    def main_task(self) -> asyncio.Task[Any] | None:
+        """The asyncio task of an async function at a worker."""
+        find = getattr(self._port, "task_of", None)
+        return None if find is None else find(self)
 
     @property
     def shutdown_requested(self) -> bool:
@@ -380,11 +405,18 @@ class Context(Calls):
         """Whether many jobs wait for others at this worker."""
         return getattr(self._port, "is_crowded", False)
 
+    def begin_clean_up(self) -> None:
+        """The function has found out that its job is cancelled. On the event loop only."""
+        if not self._cancelled:
+            self.request_stop("cancelled")
+            self.is_cleaning_up = True
+
     def request_stop(self, reason: StopReason = "cancelled") -> bool:
         """Raises the flag and wakes `wait_cancelled`; True if someone was waiting there.
 
         For the worker; on its event loop only."""
-        self.stop_reason = self.stop_reason or reason
+        self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
+        self.is_cleaning_up = False
         self._cancelled = True
         for started in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
             started.end()

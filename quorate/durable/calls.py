@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
+from datetime import datetime
 from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
@@ -15,9 +17,12 @@ from ..durations import Duration, to_seconds
 from ..errors import NonRetryable
 from . import names
 from .names import Name
-from .plain import blocks_in_threads, in_thread
+from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
+    from ..context import Context
     from ..tasks import Task
     from .function import Event, Function
     from .questions import Answer
@@ -66,9 +71,55 @@ class Calls:
         seconds = None if timeout is None else to_seconds(timeout)
         return StepCaller(self, Options(max_retries, seconds))
 
-    async def sleep(self, name: Name, duration: Duration) -> None:
-        """Waits without a slot, and for long without a process or memory at any worker."""
-        await self.function().sleep(name, duration)
+    async def sleep(
+        self, name: Name, duration: Duration | None = None, *, until: datetime | None = None
+    ) -> None:
+        """Waits for a duration, or `until` a time, which may have passed already. The function
+        takes no slot meanwhile, and leaves its worker if the sleep is long."""
+        if duration is not None and until is None and not isinstance(duration, datetime):
+            return await self.function().sleep(name, duration)
+        if duration is None and until is None:
+            raise WrongCall(
+                "ctx.sleep() missing 1 required positional argument: 'duration'. Write "
+                'ctx.sleep("rest", "1h") or ctx.sleep("rest", until=due).'
+            )
+        if duration is not None or not isinstance(until, datetime):
+            raise WrongCall(
+                'ctx.sleep takes either a duration, as in ctx.sleep("rest", "1h"), or a datetime, '
+                'as in ctx.sleep("rest", until=due).'
+            )
+        if until.utcoffset() is None:
+            raise WrongCall(
+                f"ctx.sleep got until={until}, which has no time zone, so workers could disagree "
+                "about it. Pass an aware datetime, such as datetime(..., tzinfo=UTC)."
+            )
+        return await self.function().sleep(name, until)
+
+    async def now(self, name: Name | None = None) -> datetime:
+        """The current time in UTC. It is saved like a step, so a resumed function gets the same
+        value. Calls without a name are numbered in their order."""
+        function = self.function()
+        now: datetime = await function.value("now", name, function.store.now, datetime)
+        return now
+
+    async def uuid(self, name: Name | None = None) -> UUID:
+        """A random UUID that is saved like the value of `now`."""
+        from uuid import UUID, uuid4
+
+        made: UUID = await self.function().value("uuid", name, uuid4, UUID)
+        return made
+
+    async def random(self, name: Name | None = None) -> float:
+        """A random number from 0 up to but excluding 1 that is saved like the value of `now`."""
+        from random import random
+
+        drawn: float = await self.function().value("random", name, random, float)
+        return drawn
+
+    async def patched(self, name: Name) -> bool:
+        """Chooses between new and old code after a deploy. It is False for a job that had passed
+        this point before the call was added, and True for all other jobs."""
+        return await self.function().patched(name)
 
     async def event(self, name: Name, *events: str, timeout: Duration) -> Event | None:
         """The first of these events that is sent, from the creation of the job on; each once and in
@@ -90,7 +141,16 @@ class Calls:
 
     def renamed(self, old: Name, new: Name) -> None:
         """Before a step that had the old name: jobs that have done it find it by the new one."""
-        self.function().rename(old, new)
+        if asyncio._get_running_loop() is None:  # The function lives on the worker's event loop.
+            self._renamed(old, new)
+        else:
+            self.function().rename(old, new)
+
+    def _renamed(self, old: Name, new: Name) -> None:
+        async def rename() -> None:
+            self.function().rename(old, new)
+
+        ThreadWait(typing.cast("Context", self), rename).value()
 
     @property
     def step_key(self) -> str:

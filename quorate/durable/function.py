@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from contextvars import Context as Variables
 from contextvars import ContextVar
+from datetime import datetime
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -15,15 +19,19 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from .. import payloads, secret
-from ..durations import Duration, to_seconds
-from ..wire.durable import STEPS_MAX, MoveAnswer, StepView
+from ..durations import Duration, signed_seconds, to_seconds
+from ..wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
 from ..wire.parsing.payload import given
-from . import names, raised, sending
+from . import clean_up, names, raised, sending, timers
+from .decisions import CUT_OFF, JOB_CANCELLED, TIMED_OUT, TOOK_OVER, Decision
+from .idle import steps_of
 from .names import Name, StepNameError
 from .past import SLEPT, Past
-from .recall import Recall
+from .plain import STOP_SECONDS, waiting_call
+from .recall import TURNS, TURNS_MAX, Recall, turns
 from .results import StepRefused, decoder_of, read_as, text_of
-from .store import LOST, Said, Store, held
+from .step_threads import INSIST_SECONDS, THREADS, StepThreads
+from .store import ASKS, LOST, Said, Store, held
 from .tries import NO_OPTIONS, Options, Tries
 from .waits import Waits
 
@@ -38,6 +46,10 @@ ENDS = ("completed", "failed", "slept", "missed")  # after which the code goes o
 REFUSED_SECONDS = 0.1  # until a function that is over here hears so: it may ask in a loop
 SECONDS_MIN = 0.001  # of a wait that has an end
 NUMBERS = 1_000_000  # waits of one attempt
+CLOCK_SECONDS = 0.005  # by which the clocks of node and worker may disagree about a sleep
+STUCK_SECONDS = 0.1  # until the first check whether anything will cut a replayed call off again
+STUCK_SECONDS_MAX = 5.0
+CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
 
 Call = Callable[[], Awaitable[Any]]
 
@@ -58,7 +70,8 @@ class Function:
         self.used: set[bytes] = set()
         self._past = Past(store)
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps none alive
-        self._recall = Recall(self._past.saved)
+        self.timers = timers.Timers()
+        self._recall = Recall(self._past.saved, self.timers.resume)
         self._live = Recall({})  # what ends now, beside others
         self._knows_past = False
         self._saving: dict[bytes, asyncio.Future[None]] = {}  # ends, until the store has answered
@@ -67,7 +80,25 @@ class Function:
         self._room_asked_at = -math.inf
         self._last_wait = context.attempt * NUMBERS
         self.calls = 0  # that have begun
-        self.open = 0  # of them
+        self._open: dict[_Call, None] = {}  # of them
+        self._received = 0  # The number of the last result that the code has received.
+        self._undecided: list[Decision] = []  # Made, but not saved yet.
+        self._deciding: asyncio.Task[None] | None = None  # Saves them.
+        self._last_timed_out: object = None  # The `asyncio.wait` that has timed out last.
+        self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
+        self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
+        # What goes on for cancelled calls: a thread that still runs, or a request on its way.
+        self._lingering: dict[bytes, asyncio.Task[None]] = {}
+        self._threads: set[StepThreads] = set()  # of those calls
+        self._unanswered: set[bytes] = set()  # Names of cancelled calls whose last move was sent.
+        self._abandoned: dict[bytes, None] = {}  # Cancelled waits, which may have received events.
+        self._is_finishing = False  # The function has returned or raised.
+        self._has_clean_up = False
+        self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
+        self._cancelling: asyncio.Task[None] | None = None  # While a cancellation spreads.
+        self._cancelled_task: asyncio.Task[Any] | None = None
+        self._counts = Counter[bytes]()  # of `now`, `uuid` and `random` without a name
+        self._patches: dict[bytes, bool] = {}
         self._failed: list[BaseException] = []  # raised for good by steps
         self._is_new = False  # it has begun what no earlier attempt had saved
         self._held: list[str] = []  # of its log
@@ -88,12 +119,29 @@ class Function:
                     if before:
                         await asyncio.wait(before)
                     self.waits.tell(key)
+        if self._is_cancel_due:
+            self._spawn(self._cancel_when_possible())
 
     def _listen(self) -> None:
         self.waits.look_at_clock()
-        task = asyncio.get_running_loop().create_task(self.look(), context=Variables())
+        self._spawn(self.look())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """In a task that is not the function's own. Whoever needs its error asks for it."""
+        task = asyncio.get_running_loop().create_task(work, context=Variables())
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()
+
+    @property
+    def open(self) -> int:
+        """How many calls have begun and not ended."""
+        return len(self._open)
 
     @property
     def known(self) -> int:
@@ -121,26 +169,30 @@ class Function:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    async def _begin(self, name: Name) -> bytes:
-        """The key of a name that is used for the first time."""
+    def _begin(self, name: Name, kind: str) -> _Call:
+        """The scope of a call whose name is not in use. Its body begins with `_enter`."""
         key = names.key_of(name)
-        if self._is_lost:
-            await self._refuse()
-        if key in self.used:
+        if key in self.used and not self._is_refused:
             raise StepNameError(
                 f"two steps are named {names.shown(key)!r}: a result is found by its name, so name "
                 'in it what the step is about, as in ("mail", address)'
             )
-        self.used.add(key)
-        if not self._knows_past:
-            try:
-                await self._read_past()
-            except asyncio.CancelledError:
-                self.used.discard(key)
-                raise
-        return key
+        return _Call(self, key, kind)
 
-    async def _read_past(self) -> None:
+    async def _enter(self, call: _Call) -> None:
+        """Repeats what earlier attempts have decided about this call."""
+        if self._is_refused:
+            await self._refuse()
+        self._look_around(call)
+        if not self._knows_past:
+            await self.read_past()
+        while decisions := self._past.decisions.get(call.key):
+            await self._repeat(call, decisions.popleft())
+        if (lingering := self._lingering.get(call.key)) is not None:
+            await asyncio.wait((lingering,))  # A step never runs beside itself.
+
+    async def read_past(self) -> None:
+        """Fetches what earlier attempts have saved."""
         await self._past.ready()
         self.waits.holds = self._past.holds
         if not (self._past.seen or self._past.opened):
@@ -165,14 +217,25 @@ class Function:
     def _is_lost(self) -> bool:
         return self.waits.has_left or self._context.stop_reason == "lost"
 
+    @property
+    def _is_refused(self) -> bool:
+        """Whether no call may begin. In particular, `finally` must not run its steps when the
+        function is only interrupted, because the next attempt continues inside the `try`."""
+        if self._is_finishing or self.waits.has_left:
+            return True
+        return self._context.cancelled and self._context.will_resume
+
     async def _refuse(self) -> NoReturn:
-        await asyncio.sleep(REFUSED_SECONDS)
+        if not self._is_finishing:
+            await asyncio.sleep(REFUSED_SECONDS)
         raise asyncio.CancelledError("another attempt goes on with this job")
 
-    def _take(self, key: bytes, kind: str) -> StepView | None:
+    def _take(self, call: _Call) -> StepView | None:
         """What is saved under this name."""
+        key, kind = call.key, call.kind
         if (found := self._past.saved.pop(key, None)) is None:
             return None
+        call.result = found
         before = found.kind if found.kind in ("step", "sleep") else "wait"
         if before != kind:
             raise StepRefused(
@@ -181,12 +244,346 @@ class Function:
             )
         return found
 
-    async def _go_on(self) -> None:
-        """What comes now is new."""
+    async def _turn(self, call: _Call, place: float) -> None:
+        """Returns when the replay has reached this place."""
+        if call.task is not None:
+            asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
+        await self._recall.turn(place)
+
+    async def _replay(self, call: _Call, place: float) -> None:
+        """Returns when the code is to receive the saved result of this call."""
+        await self._turn(call, place)
+        past = self._past
+        if self._is_cancel_due and past.last_step < past.cancellation < place:
+            await self._cancel_at(call)  # The wait has ended only after the cancellation.
+        self._received = max(self._received, int(place))
+
+    async def _go_on(self, call: _Call) -> None:
+        """What comes now is new. Everything that has led to it is saved first."""
         await self._recall.over()
+        if len(self._open) > 1:
+            await turns(TURNS)  # Calls that the code has just cancelled notice it.
+        if self._sleeps:
+            await self._await_due_sleeps()
+        if self._past.cancellation:
+            await self._cancel_at(call)
+        if self._has_clean_up and not self._past.has_clean_up:
+            self._announcing = self._announcing or self._spawn(self._announce_clean_up())
+            await asyncio.wait((self._announcing,))
+        if self._undecided or self._deciding is not None:
+            await self.save_decisions()
+        if self._is_refused and not (self._is_finishing and call.kind == "step"):
+            await self._refuse()
         if not self._is_new:
             self._is_new = True
             self._held.clear()
+
+    async def _await_due_sleeps(self) -> None:
+        """A replay places a sleep whose end was not saved by the node's clock. So nothing may build
+        on a result while a sleep that may have been due before that result is still undecided."""
+        now = self.store.time() + CLOCK_SECONDS
+        due = [
+            call.ended()
+            for call, (earliest, received) in self._sleeps.items()
+            if earliest <= now and received != self._received
+        ]
+        if due:
+            await asyncio.wait(due)
+            await turns(3 * TURNS)  # The code may cancel the caller now.
+
+    # -- decisions -------------------------------------------------------------------------------
+
+    def _decide(self, kind: str, call: _Call) -> Decision:
+        decision = Decision(kind, msgspec.json.decode(call.key), after=self._received)
+        self._undecided.append(decision)
+        return decision
+
+    @property
+    def has_unsaved_decisions(self) -> bool:
+        return bool(self._undecided) or self._deciding is not None
+
+    async def save_decisions(self) -> None:
+        """Returns when all decisions so far are saved."""
+        while self.has_unsaved_decisions:
+            deciding = self._deciding = self._deciding or self._spawn(self._save_decisions())
+            await asyncio.wait((deciding,))
+            deciding.result()
+
+    async def _save_decisions(self) -> None:
+        await asyncio.sleep(0)  # `_note_timer` has run.
+        decisions, self._undecided = self._undecided, []
+        try:
+            await asyncio.gather(*(self.say(each.said(), is_result=False) for each in decisions))
+        except BaseException:
+            self._undecided[:0] = decisions  # Nothing may go on without them.
+            raise
+        finally:
+            self._deciding = None
+
+    def _look_around(self, call: _Call) -> None:
+        """Looks at the code that makes this call, for clean-up and for `asyncio.wait`."""
+        task, thread = asyncio.current_task(), waiting_call()
+        assert task is not None
+        call.runner = task
+        if thread is None:
+            call.task = task
+            for each in () if timers.is_watched(task) else timers.with_awaiters(task):
+                timers.watch(each, self._wait_timed_out)
+                if each is not task and not self._has_clean_up and not self.store.is_alone:
+                    codes = (getattr(step, "cr_code", None) for step in steps_of(each))
+                    self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
+        if not self.store.is_alone:
+            top = sys._getframe() if thread is None else thread.frame
+            last = getattr(task.get_coro(), "cr_frame", None)
+            exists, call.is_clean_up = clean_up.on_stack(top, last)
+            self._has_clean_up = self._has_clean_up or exists
+
+    def _wait_timed_out(self, task: asyncio.Task[Any], wait: object) -> None:
+        if wait is self._last_timed_out or self._is_finishing:
+            return
+        for call in self._open:
+            if call.task is not None and task in timers.with_awaiters(call.task):
+                self._last_timed_out = wait
+                self._decide(TIMED_OUT, call)
+                return
+
+    def _cut_off(self, call: _Call) -> bool:
+        """The call is cancelled. Returns whether that is a new decision of the function."""
+        key = call.key
+        self.used.discard(key)
+        if call.result is not None and call.kind != "sleep":
+            self._past.saved[key] = call.result  # For the next call with this name.
+        if key in self._unanswered:
+            self._unanswered.discard(key)
+            if key not in self._lingering:
+                self._linger(key, self._flush())
+        if self._is_finishing or self.waits.has_left or self._context.is_stopped:
+            return False
+        if call.kind == "wait":
+            self._abandoned[key] = None
+        if call.is_cut_off_again:
+            return False
+        if number := call.wait or self._past.opened.pop(key, (0, 0.0))[0]:
+            self._linger(key, self._flush(Said("close", key, wait=number)))
+        decision = self._decide(CUT_OFF, call)
+        if call.task is not None:
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._note_timer, decision, call.task, context=Variables())
+        return call.task is not None
+
+    def _note_timer(self, decision: Decision, task: asyncio.Task[Any]) -> None:
+        if not task.done():
+            decision.timer = self.timers.expired(task)
+
+    async def _repeat(self, call: _Call, decision: Decision) -> None:
+        """Lets happen to the call what has happened to it in an earlier attempt."""
+        call.is_cut_off_again = decision.kind == CUT_OFF
+        if decision.kind == CUT_OFF and decision.timer is None:
+            await self._await_cut_off(call, decision)
+            return
+        await self._turn(call, decision.place)
+        if decision.kind == JOB_CANCELLED:
+            # The cut-off that follows must be known before the cancellation arrives.
+            self._spawn(self._cancel_again())
+            return
+        # The task has to be suspended for its timers to be visible.
+        self._spawn(self._fire(call, decision))
+        if decision.kind == CUT_OFF:
+            await self._await_cut_off(call, None)
+
+    async def _fire(self, call: _Call, decision: Decision) -> None:
+        for _ in range(TURNS_MAX if call.task is not None else 0):
+            assert call.task is not None
+            found = self.timers.around(call.task, cancels=decision.kind == CUT_OFF)
+            place = decision.timer or 0
+            if call.task.done():
+                return
+            if place < len(found):
+                found[place].fire()
+                return
+            await asyncio.sleep(0)
+
+    async def _await_cut_off(self, call: _Call, decision: Decision | None) -> None:
+        """Waits to be cancelled. Returns if nothing is left that could cancel the call, as after a
+        deploy that has removed a timeout, or a retry of the step that had failed beside it."""
+        loop, pause = asyncio.get_running_loop(), STUCK_SECONDS
+        if decision is not None:
+            await self._turn(call, decision.place)
+        call.is_idle = True
+        while True:
+            check: asyncio.Future[None] = loop.create_future()
+            timer = loop.call_later(pause, self._check_stuck, check, context=Variables())
+            self._replayed_cuts.add(check)
+            try:
+                await check
+            except _NotStuck:
+                pause = min(2 * pause, STUCK_SECONDS_MAX)
+            else:
+                call.is_cut_off_again = call.is_idle = False
+                return
+            finally:
+                self._replayed_cuts.discard(check)
+                timer.cancel()
+
+    def _check_stuck(self, check: asyncio.Future[None]) -> None:
+        if check.done():
+            return
+        is_idle = not (self._recall.is_giving or self._live.is_giving or self._lingering)
+        if is_idle and self.waits.is_all_waiting(self._replayed_cuts):
+            check.set_result(None)
+        else:
+            check.set_exception(_NotStuck())
+
+    # -- what goes on after a call is cancelled --------------------------------------------------
+
+    def _linger(self, key: bytes, work: Coroutine[Any, Any, None]) -> None:
+        def forget(task: asyncio.Task[None]) -> None:
+            if self._lingering.get(key) is task:
+                del self._lingering[key]
+
+        self._lingering[key] = self._spawn(work)
+        self._lingering[key].add_done_callback(forget)
+
+    def _flush(self, said: Said = ASKS) -> Coroutine[Any, Any, None]:
+        """Says this at once. Its answer comes after those of all moves that were said before."""
+        answer = asyncio.ensure_future(self.store.say(said))
+
+        async def wait() -> None:
+            await answer
+
+        return wait()
+
+    async def _save_late(
+        self, key: bytes, threads: StepThreads, tries: Tries, began: int, text: bytes | None
+    ) -> None:
+        """Saves the result of a step whose call was cancelled, as soon as there is one."""
+        self._threads.add(threads)
+        try:
+            if running := threads.running:
+                await asyncio.wait(running)
+        finally:
+            self._threads.discard(threads)
+        if text is None:
+            if (returned := threads.result()) is None:
+                return
+            text = text_of(returned[0], key)
+        await sending.settled(self._context)
+        await self.say(Said("completed", key, Raw(text), began, tries.seconds), is_result=False)
+        self._past.saved[key] = _completed(text, began)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether something goes on that none of the function's own tasks shows."""
+        return bool(self._lingering)
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether `finish` would have anything to wait for."""
+        return bool(self._open or self._lingering)
+
+    async def finish(
+        self, *, has_failed: bool, gives_up: Callable[[], bool] = lambda: False
+    ) -> None:
+        """The function has returned or raised. Returns when its steps have ended and their results
+        are saved, so that no later attempt runs beside them. No further call begins meanwhile.
+
+        When the attempt is stopped, the steps are stopped, too. A cancellation does not end this
+        method unless `gives_up` says so."""
+        loop, context = asyncio.get_running_loop(), self._context
+        if context.unawaited is not None and context.unawaited.may_begin():
+            with suppress(asyncio.CancelledError):
+                await turns(TURNS)
+        self._is_finishing = True
+        # No attempt follows a completed one, so it need not wait for ever for what it has given up.
+        patience = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
+        interrupt_at, is_stopped = math.inf, False
+        while self.is_unfinished and not gives_up():
+            now = loop.time()
+            if context.cancelled and not is_stopped:
+                is_stopped, interrupt_at = True, now + STOP_SECONDS
+            for call in self._open:
+                if call.is_idle or (is_stopped and (call.task is not None or now >= interrupt_at)):
+                    call.cancel_once()
+            if now >= interrupt_at or (now >= patience and not self._open):
+                interrupt_at = now + INSIST_SECONDS
+                for threads in self._threads:
+                    threads.interrupt()
+                if now >= patience or (self._is_lost and not self._threads and not self._open):
+                    return
+            ends = [*(call.ended() for call in self._open), *self._lingering.values()]
+            seconds = min(max(min(interrupt_at, patience) - now, STUCK_SECONDS), STOP_SECONDS)
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                continue
+            if not (is_stopped or context.cancelled):  # The event loop is shutting down.
+                return
+
+    # -- cancellation of the job -----------------------------------------------------------------
+
+    async def _announce_clean_up(self) -> None:
+        """From now on the cluster lets the function clean up when its job is cancelled. A cluster
+        below feature level 12 refuses this, and then cancels the job at once."""
+        with suppress(StepRefused):
+            await self.say(Said("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
+        self._past.has_clean_up = True
+
+    @property
+    def _is_cancel_due(self) -> bool:
+        """Whether the job is cancelled, and neither has the code been told nor will a replay."""
+        if not self._past.cancellation or self._context.cancelled or self._is_finishing:
+            return False
+        decisions = (each for some in self._past.decisions.values() for each in some)
+        return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
+
+    async def _cancel_when_possible(self) -> None:
+        """Cancels the function at a call, because a replay can find that point again."""
+        loop = asyncio.get_running_loop()
+        latest = loop.time() + STOP_SECONDS
+        while self._is_cancel_due:
+            await self._recall.over()
+            await self._live.over()
+            if not self._is_cancel_due or any(call.is_clean_up for call in self._open):
+                return  # The first call after the clean-up is cancelled instead.
+            if self._open or loop.time() >= latest:
+                self._cancel(next(iter(self._open), None))
+            await asyncio.sleep(STUCK_SECONDS)
+
+    async def _cancel_at(self, call: _Call) -> None:
+        """A call of a cancelled job is about to start something."""
+        is_due = not self._context.cancelled and not self._is_finishing
+        if is_due and not call.is_clean_up:
+            self._cancel(call)
+        if self._cancelling is not None:
+            await asyncio.wait((self._cancelling,))
+        if self._context.is_cleaning_up:
+            if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
+                self._cancelled_task = None
+                task.uncancel()  # Otherwise the function could not leave during a long clean-up.
+            await self._stop_threads()
+
+    async def _stop_threads(self) -> None:
+        """The clean-up must not undo a step that is still running."""
+        while self._threads:
+            await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
+            for threads in self._threads:
+                threads.interrupt()
+
+    async def _cancel_again(self) -> None:
+        self._cancel(None)
+
+    def _cancel(self, call: _Call | None) -> None:
+        """Raises the cancellation in the function's code."""
+        if self._context.cancelled:
+            return
+        if call is not None:
+            self._decide(JOB_CANCELLED, call)
+        self._context.begin_clean_up()
+        self._cancelled_task = self._context.main_task
+        if self._cancelled_task is not None:
+            self._cancelled_task.cancel()
+        self._cancelling = self._spawn(turns(TURNS_MAX))
+
+    # -- names and moves -------------------------------------------------------------------------
 
     def rename(self, old: Name, new: Name) -> None:
         """See `Context.renamed`."""
@@ -217,24 +614,31 @@ class Function:
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
 
-    async def say(self, said: Said) -> MoveAnswer:
-        """Raises StepRefused for what is never taken; waits while there is no room."""
+    async def say(self, said: Said, *, is_result: bool = True) -> MoveAnswer:
+        """Raises StepRefused for what is never taken; waits while there is no room. Without
+        `is_result`, no code waits for what is saved."""
         while True:
             if self._is_lost:
                 await self._refuse()
-            has_company = self.open > 1 and said.kind in ENDS
-            answer = await (self._save(said) if has_company else self.store.say(said))
-            if answer.code in ("", "news"):
-                if answer.number:
-                    self._past.room_pause_seconds = answer.room_pause_seconds
-                has_missed = self._past.was_saved(answer.number)
-                if answer.number and said.kind in ENDS:
-                    if has_missed and has_company:
-                        with self._live.keeping(answer.number):  # others end meanwhile
-                            await self.look()
-                    if self._has_company:
-                        await self._live.turn(answer.number)
-                return answer
+            is_end = is_result and said.kind in ENDS
+            has_company = is_end and len(self._open) > 1
+            try:
+                answer = await (self._save(said) if has_company else self.store.say(said))
+                if answer.code in ("", "news"):
+                    if answer.number:
+                        self._past.room_pause_seconds = answer.room_pause_seconds
+                    has_missed = self._past.was_saved(answer.number)
+                    if answer.number and is_end:
+                        if has_missed and (has_company or self._has_clean_up):
+                            with self._live.keeping(answer.number):  # others end meanwhile
+                                await self.look()
+                        if self._has_company:
+                            await self._live.turn(answer.number)
+                        self._received = max(self._received, answer.number)
+                    return answer
+            except asyncio.CancelledError:
+                self._unanswered.add(said.name)  # It reaches the store all the same.
+                raise
             if answer.code in FULL:
                 await self._pause_after_refusal(said)
                 continue
@@ -261,101 +665,179 @@ class Function:
         try:
             return await self.store.say(said)
         finally:
-            del self._saving[said.name]
+            self._saving.pop(said.name, None)
             saved.set_result(None)
 
     @property
     def _has_company(self) -> bool:
         """What ends beside others goes on in the order that is saved, and some turns apart: so a
         race has the winner that later attempts will find."""
-        return self.open > 1 or self._live.is_giving
+        return len(self._open) > 1 or self._live.is_giving
 
     # -- steps -----------------------------------------------------------------------------------
 
     async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
         """What `call` returns, once, whatever becomes of attempts."""
         if STEP.get() is not None:
+            if (threads := THREADS.get()) is not None:
+                threads.has_nested_steps = True
             return await call()  # it is a part of the step around it
-        key = await self._begin(name)
-        with _Call(self, key):
+        async with self._begin(name, "step") as step:
+            await self._enter(step)
             decode = decoder_of(returns)
-            found = self._take(key, "step")
+            found = self._take(step)
             if found is None or found.status == "retrying":
-                return await self._try(key, call, decode, options, found)
-            await self._recall.turn(found.number)
+                return await self._try(step, call, decode, options, found)
+            await self._replay(step, found.number)
             if found.status == "failed":
                 self.fail_for_good(raised.made_again(found.result))
-            return read_as(decode, bytes(found.result), key)
+            return read_as(decode, bytes(found.result), step.key)
 
     async def _try(
         self,
-        key: bytes,
+        step: _Call,
         call: Call,
         decode: payloads.Decoder,
         options: Options,
         found: StepView | None,
     ) -> Any:
-        if not self._is_new or self._past.saved or self._recall.is_giving:
-            await self._go_on()
+        key = step.key
+        await self._go_on(step)
         began = self.known
         tries = Tries(self._context, key, options)
         if found is not None:  # it has failed so far
             tries.go_on_after(found.result)
-            await self.waits.until(self._past.due_of(found) if found.due_seconds else 0.0)
+            await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
         while True:
-            if self._past.room_pause_seconds:
-                await self._wait_for_room()
-            if self.known >= STEPS_MAX:
-                raise StepRefused(
-                    f"Step {names.shown(key)!r} was not started, because a job has at most "
-                    f"{STEPS_MAX} steps and waits. Raise BeginAgain to go on with none."
-                )
-            if not self.store.is_held():
-                await held(self.store, self.say)
-            token = STEP.set(key)
+            await self._await_permission(step)
+            threads, text = StepThreads(), None
+            token, threads_token = STEP.set(key), THREADS.set(threads)
             try:
-                value = await tries.begin(call)
-            except Exception as error:
-                said = tries.failed(error, began)
-                if said is None:
-                    raise
-                answer = await self.say(said)
-                if said.kind == "failed":
-                    assert isinstance(said.value, Raw)
-                    again = raised.made_again(said.value)  # as later attempts raise it
-                    self._failed.append(again)
-                    raise again.with_traceback(error.__traceback__) from again.__cause__
-                sending.void(self._context, key)
-                await self.waits.until(self.store.time() + answer.seconds)
-                continue
-            finally:
-                STEP.reset(token)
-            text = text_of(value, key)
-            if (pieces := self._context.sending) is not None:
-                await pieces.taken()  # attempts that find it saved send nothing
-            await self.say(Said("completed", key, Raw(text), began, tries.seconds))
+                try:
+                    value = await tries.begin(call)
+                except Exception as error:
+                    said = tries.failed(error, began)
+                    if said is None:
+                        raise
+                    await threads.stop()  # Its time is up, but its thread may still run.
+                    answer = await self.say(said)
+                    if said.kind == "failed":
+                        assert isinstance(said.value, Raw)
+                        again = raised.made_again(said.value)  # as later attempts raise it
+                        self._failed.append(again)
+                        raise again.with_traceback(error.__traceback__) from again.__cause__
+                    sending.void(self._context, key)
+                    await self._pause(step, self.store.time() + answer.seconds)
+                    continue
+                finally:
+                    THREADS.reset(threads_token)
+                    STEP.reset(token)
+                text = text_of(value, key)
+                if (pieces := self._context.sending) is not None:
+                    await pieces.taken()  # attempts that find it saved send nothing
+                self._unanswered.discard(key)
+                await self.say(Said("completed", key, Raw(text), began, tries.seconds))
+            except asyncio.CancelledError:
+                if text is not None and key in self._unanswered:
+                    step.result = _completed(text, began)
+                elif (text is not None and not self._is_lost) or threads.left:
+                    self._threads.add(threads)
+                    self._linger(key, self._save_late(key, threads, tries, began, text))
+                raise
             return read_as(decode, text, key)
+
+    async def _await_permission(self, step: _Call) -> None:
+        """Returns when the job is certainly here, and the result of a try could be saved."""
+        if self._past.room_pause_seconds:
+            step.is_idle = True
+            await self._wait_for_room()
+            step.is_idle = False
+        if self.known >= STEPS_MAX:
+            raise StepRefused(
+                f"Step {names.shown(step.key)!r} was not started, because a job has at most "
+                f"{STEPS_MAX} steps and waits. Raise BeginAgain to go on with none."
+            )
+        if not self.store.is_held():
+            await held(self.store, self.say)
+
+    async def _pause(self, step: _Call, until: float) -> None:
+        """Between two tries of a step."""
+        step.is_idle = True
+        if self._is_finishing:
+            await self._refuse()
+        await self.waits.until(until)
+        step.is_idle = False
+
+    async def value(
+        self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
+    ) -> Any:
+        """A value that is made once, such as the time. Values without a name are numbered."""
+        if name is None and STEP.get() is None:
+            counted = names.key_of(kind)
+            self._counts[counted] += 1
+            name = kind, self._counts[counted]
+
+        async def call() -> Any:
+            return make()
+
+        return await self.run(name or kind, call, returns)
+
+    async def patched(self, name: Name) -> bool:
+        """See `Context.patched`. False is not saved: the records that show that the job had come
+        further before the deploy show it to every later attempt, too."""
+        if STEP.get() is not None:
+            raise StepNameError(
+                f"ctx.patched({name!r}) was called inside a step. A step runs either the old or "
+                "the new code as a whole, so call ctx.patched() between steps."
+            )
+        whole = ("patched", *(name if isinstance(name, tuple) else (name,)))
+        key = names.key_of(whole)
+        if not self._knows_past:
+            await self.read_past()
+        if key not in self._patches:
+            self._patches[key] = key in self._past.saved or not self._has_come_further()
+        if self._patches[key] and key not in self.used:
+            self._patches[key] = await self.value("patched", whole, lambda: True, bool)
+        return self._patches[key]
+
+    def _has_come_further(self) -> bool:
+        """Whether earlier attempts have saved something that the replay has not reached yet."""
+        past, reached = self._past, self._received
+        if self._is_new:
+            return False
+        ahead = [key for key, item in past.saved.items() if item.number > reached]
+        ahead += [key for key, some in past.decisions.items() if some and some[0].place > reached]
+        ahead += past.opened
+        return any(key not in self.used and key not in self._abandoned for key in ahead)
 
     # -- waits -----------------------------------------------------------------------------------
 
-    async def sleep(self, name: Name, duration: Duration) -> None:
+    async def sleep(self, name: Name, duration: Duration | datetime) -> None:
         """No slot is taken meanwhile."""
         self._refuse_in_step(name)
-        seconds = to_seconds(duration)
-        key = await self._begin(name)
-        with _Call(self, key):
-            found = self._take(key, "sleep")
+        if isinstance(duration, datetime):
+            duration = max((duration - self.store.now()).total_seconds(), 0.0)
+        # A duration that is computed from the clock is negative in a replay, which does not use it.
+        seconds = signed_seconds(duration)
+        async with self._begin(name, "sleep") as call:
+            key = call.key
+            await self._enter(call)
+            found = self._take(call)
             if found is not None and found.status != "waiting":
-                await self._recall.turn(self._past.place_of(found))
+                await self._replay(call, self._past.place_of(found))
                 return
-            had_company = found is not None or self.open > 1
-            await self._go_on()
+            if found is None:
+                seconds = to_seconds(duration)
+            had_company = found is not None or len(self._open) > 1
+            await self._go_on(call)
             calls, began = self.calls, self.known
             if found is None:
+                self._sleeps[call] = self.store.time() + seconds, self._received
                 await self.say(Said("sleep", key, began=began, seconds=seconds))
                 due = self.store.time() + seconds
             else:
                 due = self._past.due_of(found)
+                self._sleeps[call] = due - self._past.read_seconds, self._received
             await self.waits.until(due)
             if had_company or self.calls != calls:  # so it matters what had ended before
                 await self.say(Said("slept", key, Raw(SLEPT), began))
@@ -374,52 +856,76 @@ class Function:
         and for how many seconds; 0: for as long as it takes. `value`: of `wanted`, if making it
         takes longer, for then no later attempt does."""
         self._refuse_in_step(name)
-        key = await self._begin(name)
-        with _Call(self, key):
-            found = self._take(key, "wait")
+        async with self._begin(name, "wait") as call:
+            await self._enter(call)
+            if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
+                await self.look()
+            found = self._take(call)
             if found is None:
-                await self._go_on()
-                found = await self._wait_for(key, wanted, value)
+                await self._go_on(call)
+                found = await self._wait_for(call, wanted, value)
             else:
-                await self._recall.turn(found.number)
+                await self._replay(call, found.number)
+            self._abandoned.pop(call.key, None)
         return None if found is None or found.status == "missed" else found
 
     async def _wait_for(
-        self, key: bytes, wanted: Said, value: Callable[[], Awaitable[Raw]] | None
+        self, call: _Call, wanted: Said, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
-        number, due = self._past.opened.pop(key, (0, math.inf))
-        try:
-            if not number:
-                if value is not None:
-                    wanted = replace(wanted, value=await value())
-                self._last_wait = number = self._last_wait + 1
-                await self.say(replace(wanted, name=key, began=self.known, wait=number))
-                due = self.store.time() + (wanted.seconds or math.inf)
-            return await self._ended(key, number, due)
-        except asyncio.CancelledError:
-            if not (self.waits.has_left or self._context.cancelled):  # by the function itself
-                self._close(key, number)
-            raise
+        key = call.key
+        call.wait, due = self._past.opened.pop(key, (0, math.inf))
+        if not call.wait:
+            if self._abandoned and (found := await self._take_over(call, wanted)) is not None:
+                return found
+            to_seconds(wanted.seconds)
+            if value is not None:
+                wanted = replace(wanted, value=await value())
+            self._last_wait = call.wait = self._last_wait + 1
+            await self.say(replace(wanted, name=key, began=self.known, wait=call.wait))
+            due = self.store.time() + (wanted.seconds or math.inf)
+        return await self._ended(call, due)
 
-    async def _ended(self, key: bytes, number: int, due: float) -> StepView | None:
+    async def _take_over(self, call: _Call, wanted: Said) -> StepView | None:
+        """A cancelled wait consumes nothing. If the cluster has given it an event all the same, the
+        next wait for that event gets it."""
+        if not wanted.events:
+            return None
+        saved = self._past.saved
+        if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
+            if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
+                await asyncio.wait(closing)
+            await self.look()
+            for key in unknown:
+                if key not in saved and key not in self.used and key not in self._lingering:
+                    self._abandoned.pop(key, None)
+        left = [key for key in self._abandoned if key in saved and key not in self.used]
+        left = [key for key in left if _satisfies(saved[key], wanted)]
+        if not left:
+            return None
+        source = min(left, key=lambda key: saved[key].number)
+        del self._abandoned[source]
+        found = call.result = saved.pop(source)
+        of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
+        await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
+        return found
+
+    async def _ended(self, call: _Call, due: float) -> StepView | None:
+        key = call.key
         while (found := self._past.saved.pop(key, None)) is None:
             await self.waits.until(due, key)
             if key in self._past.saved or self.store.time() < due:
                 continue
-            answer = await self.say(Said("missed", key, began=self.known, wait=number))
+            answer = await self.say(Said("missed", key, began=self.known, wait=call.wait))
             if answer.code != "news":
                 return None
             await self.look()  # it came in the last moment
             if key not in self._past.saved:
                 raise StepRefused(f"nothing is known any more of the wait {names.shown(key)!r}")
+        call.result = found
         if self._has_company:
             await self._live.turn(found.number)
+        self._received = max(self._received, found.number)
         return found
-
-    def _close(self, key: bytes, number: int) -> None:
-        """Nobody waits for it any more, so that others get its events."""
-        saying = asyncio.ensure_future(self.store.say(Said("close", key, wait=number)))
-        saying.add_done_callback(lambda said: said.cancelled() or said.exception())
 
     def _refuse_in_step(self, name: Name) -> None:
         if STEP.get() is not None:
@@ -428,23 +934,70 @@ class Function:
             )
 
 
+class _NotStuck(Exception):
+    """Something may still cancel a call that waits for its recorded cut-off."""
+
+
 class _Call:
-    """Around a call of the context. One that is cancelled has left nothing, so its name can be used
-    again."""
+    """Around a call of the context. The name of a cancelled call can be used again."""
 
-    __slots__ = ("_function", "_key")
+    __slots__ = (
+        "_ended", "_function", "_is_cancelled", "is_clean_up", "is_cut_off_again", "is_idle", "key",
+        "kind", "result", "runner", "task", "wait",
+    )  # fmt: skip
 
-    def __init__(self, function: Function, key: bytes) -> None:
-        self._function, self._key = function, key
+    def __init__(self, function: Function, key: bytes, kind: str) -> None:
+        self._function, self.key, self.kind = function, key, kind
+        self._ended: asyncio.Future[None] | None = None
+        self._is_cancelled = False
+        self.runner: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[Any] | None = None  # The same, unless it only serves a thread.
+        self.is_idle = kind != "step"  # No step runs, so nothing is lost if it is cancelled.
+        self.is_clean_up = False  # It is made in a `finally` block or the like.
+        self.is_cut_off_again = False  # Its cancellation is recorded already.
+        self.result: StepView | None = None  # Saved, but not received by the code yet.
+        self.wait = 0  # The number of the wait that is open for it at the cluster.
 
-    def __enter__(self) -> None:
-        self._function.calls += 1
-        self._function.open += 1
+    def ended(self) -> asyncio.Future[None]:
+        if self._ended is None:
+            self._ended = asyncio.get_running_loop().create_future()
+        return self._ended
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._function.open -= 1
-        if kind is not None and issubclass(kind, asyncio.CancelledError):
-            self._function.used.discard(self._key)
+    def cancel_once(self) -> None:
+        if not self._is_cancelled and self.runner is not None:
+            self._is_cancelled = True
+            self.runner.cancel()
+
+    async def __aenter__(self) -> _Call:
+        function = self._function
+        function.used.add(self.key)
+        function.calls += 1
+        function._open[self] = None
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        function = self._function
+        del function._open[self]
+        function._sleeps.pop(self, None)
+        if kind is GeneratorExit:
+            return
+        if self._ended is not None:
+            self._ended.set_result(None)
+        if (
+            kind is not None
+            and issubclass(kind, asyncio.CancelledError)
+            and function._cut_off(self)
+        ):
+            await asyncio.sleep(0)  # The timers of a task are visible while it is suspended.
+
+
+def _completed(text: bytes, began: int) -> StepView:
+    return StepView(None, "step", "completed", began=began, result=Raw(text))
+
+
+def _satisfies(found: StepView, wanted: Said) -> bool:
+    """Whether what has ended one wait would have ended this one, too."""
+    return found.kind == "event" and found.status == "completed" and found.event in wanted.events
 
 
 def end_of(timeout: Duration) -> float:
@@ -454,4 +1007,6 @@ def end_of(timeout: Duration) -> float:
             f'a wait has an end, so its timeout is a time such as "30d", not {timeout!r}: '
             "if nothing has come by then, it gives None"
         )
-    return max(to_seconds(timeout), SECONDS_MIN)
+    seconds = signed_seconds(timeout)
+    # A negative timeout is an error only for a new wait. A replay may compute one from the clock.
+    return seconds if seconds < 0 else max(to_seconds(seconds), SECONDS_MIN)

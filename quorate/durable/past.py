@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_right
+from collections import deque
 from contextvars import Context as Variables
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from ..wire.durable import StepView
 from . import names
+from .decisions import TOOK_OVER, Decision, decision_of
 from .names import Name
 from .store import Store
 
@@ -24,11 +28,16 @@ class Past:
         self._store = store
         self.saved: dict[bytes, StepView] = {}  # and not asked for yet
         self.opened: dict[bytes, tuple[int, float]] = {}  # waits: their numbers, and until when
+        self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
+        self.has_clean_up = False  # The cluster knows that the function has clean-up steps.
+        self.cancellation = 0  # The number of the record that says that the job is cancelled.
+        self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
         self._first_names: dict[bytes, bytes] = {}  # the reverse
         self._times: list[datetime] = []  # when things had ended, but for sleeps
         self._numbers: list[int] = []  # of these things
         self._read_at = 0.0
+        self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
         self._reading: asyncio.Task[None] | None = None
         self._looking = asyncio.Lock()
         self.seen = 0  # the number of the last end that was read from the store
@@ -50,22 +59,38 @@ class Past:
     async def _read(self) -> None:
         after: int | None = 0
         while after is not None:
+            asked_at = self._store.time()
             answer = await self._store.read(after)
             self._read_at = self._store.time()
+            self.read_seconds += self._read_at - asked_at
             after = int(answer.next_cursor) if answer.next_cursor is not None else None
             for item in answer.items:
-                key = self._key_of(item)
+                key = self._key_of(item.name)
                 if _is_open(item):
                     self.opened[key] = item.number, self.due_of(item)
                     continue
-                self.saved[key] = item
                 self._note(item)
+                self._keep(key, item)
                 if item.kind != "sleep" and item.ended_at is not None:
                     self._times.append(item.ended_at)
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
+
+    def _keep(self, key: bytes, item: StepView) -> None:
+        if item.kind == "clean_up":
+            self.has_clean_up = True
+        elif (decision := decision_of(item)) is None:
+            if item.kind != "cancellation":
+                self.saved[key] = item
+            if item.kind == "step":
+                self.last_step = item.number
+        elif decision.kind != TOOK_OVER:
+            self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
+        elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
+            taken = replace(event, number=item.number, began=item.began)
+            self.saved[self._key_of(decision.of)] = taken
 
     def was_saved(self, number: int) -> bool:
         """By this attempt, as the thing of that number; 0: it is none. Returns whether others had
@@ -89,9 +114,9 @@ class Past:
                     if _is_open(item):
                         continue
                     self._note(item)
-                    key, is_told = self._key_of(item), _is_told(item)
+                    key, is_told = self._key_of(item.name), _is_told(item)
                     ended.append((key, is_told))
-                    if is_told:
+                    if is_told and item.kind != "cancellation":
                         self.saved[key] = item
             self.own = 0
         return ended
@@ -99,6 +124,8 @@ class Past:
     def _note(self, item: StepView) -> None:
         self.seen = max(self.seen, item.number)
         self.told += _is_told(item)
+        if item.kind == "cancellation":
+            self.cancellation = item.number
 
     def due_of(self, item: StepView) -> float:
         """On the store's clock."""
@@ -121,9 +148,11 @@ class Past:
             self.saved[now] = self.saved.pop(before)
         if before in self.opened and now not in self.opened:
             self.opened[now] = self.opened.pop(before)
+        if before in self.decisions and now not in self.decisions:
+            self.decisions[now] = self.decisions.pop(before)
 
-    def _key_of(self, item: StepView) -> bytes:
-        key = names.read(item.name)
+    def _key_of(self, name: object) -> bytes:
+        key = names.read(name)
         return self._renamed.get(key, key)
 
     def first_name(self, key: bytes) -> bytes:
@@ -138,4 +167,7 @@ def _is_open(item: StepView) -> bool:
 
 def _is_told(item: StepView) -> bool:
     """Others have ended it."""
-    return item.kind not in ("step", "sleep") and item.status not in ("waiting", "missed")
+    return item.kind not in ("step", "sleep", "clean_up") and item.status not in (
+        "waiting",
+        "missed",
+    )

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
+from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..errors import NonRetryable
+from .step_threads import INSIST_SECONDS, StepStopped, run_in_thread
 from .unawaited import Unawaited
 
 if TYPE_CHECKING:
@@ -27,12 +30,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Order = Callable[[], None]
 
+STOP_SECONDS = 2.0  # for a step of a cancelled job to end by itself
 LOOK_SECONDS = 1.0  # Python interrupts no thread that waits, so it looks now and then
-INSIST_SECONDS = 5.0  # between two tries to end a step whose time is up
-
-
-class StepStopped(BaseException):
-    """Raised in a step whose time is up. No `except Exception` swallows it."""
 
 
 class WrongCall(NonRetryable, TypeError):
@@ -109,6 +108,7 @@ class ThreadWait:
         self._runs_step = False
         self._is_stopped = False
         self._is_alone = False  # the thread waits no longer
+        self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
 
     # -- in the thread ---------------------------------------------------------------------------
 
@@ -118,6 +118,7 @@ class ThreadWait:
         from ..executors.thread_call import ThreadStopped
 
         try:
+            self.frame = sys._getframe()
             self._loop.call_soon_threadsafe(self._begin, context=copy_context())
             while (order := self._next()) is not None:
                 order()
@@ -128,6 +129,8 @@ class ThreadWait:
             if isinstance(error, RuntimeError) and self._loop.is_closed():
                 raise ThreadStopped from None
             raise
+        finally:
+            self.frame = None
         if self._ended is None:
             raise ThreadStopped
         value, raised = self._ended
@@ -173,7 +176,7 @@ class ThreadWait:
         context = self._context
         if context.threads is None:
             context.threads = Threads()
-        context.threads.begin(self, is_over=context.cancelled)
+        context.threads.begin(self, is_over=context.is_stopped)
 
     async def _run(self) -> None:
         """Nothing is raised here: what ends a thread would end the loop."""
@@ -203,6 +206,8 @@ class ThreadWait:
         saved."""
         if self._runs_step:
             self._is_stopped = True
+            if self._context.is_cleaning_up:  # The worker does not insist then.
+                self._loop.call_later(STOP_SECONDS, self._cancel)
         else:
             self._cancel()
 
@@ -266,6 +271,19 @@ class Threads:
         return [wait.thread_ended for wait in self.waits if wait.thread_ended is not None]
 
 
+def waiting_call() -> ThreadWait | None:
+    """The thread whose call the current task carries out."""
+    wait = _WAITING.get()
+    return wait if wait is not None and wait.serves(asyncio.current_task()) else None
+
+
+def finish_from_thread(context: Context, *, has_failed: bool) -> None:
+    """`Function.finish` for a function that has a process, and so no event loop of its own."""
+    if context.has_steps and context.function().is_unfinished:
+        finishing = context.function().finish(has_failed=has_failed)
+        asyncio.run_coroutine_threadsafe(finishing, context.event_loop or _spare_loop()).result()
+
+
 def waiting_thread() -> int:
     """Whose call this is; 0 if it comes from no thread that waits for it."""
     wait = _WAITING.get()
@@ -276,7 +294,7 @@ async def in_thread(function: Callable[[], Any]) -> Any:
     """Calls it in the thread that waits for this call, else in one of its own."""
     wait = _WAITING.get()
     if wait is None or not wait.serves(asyncio.current_task()):
-        return await asyncio.to_thread(function)
+        return await run_in_thread(function)
     return await wait.serve(function)
 
 

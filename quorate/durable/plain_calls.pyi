@@ -1,10 +1,12 @@
 """Calls that return values. Made by tests/quorate/make_sync_types.py."""
 
 from __future__ import annotations
+import asyncio
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
+from datetime import datetime
 from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
@@ -13,8 +15,10 @@ from ..durations import Duration, to_seconds
 from ..errors import NonRetryable
 from . import names
 from .names import Name
-from .plain import blocks_in_threads, in_thread
+from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
 if TYPE_CHECKING:
+    from uuid import UUID
+    from ..context import Context
     from ..tasks import Task
     from .function import Event, Function
     from .questions import Answer
@@ -37,8 +41,27 @@ class PlainCalls:
 retried as often as the job says, and may take as long as that."""
         ...
 
-    def sleep(self, name: Name, duration: Duration) -> None:
-        """Waits without a slot, and for long without a process or memory at any worker."""
+    def sleep(self, name: Name, duration: Duration | None=None, *, until: datetime | None=None) -> None:
+        """Waits for a duration, or `until` a time, which may have passed already. The function
+takes no slot meanwhile, and leaves its worker if the sleep is long."""
+        ...
+
+    def now(self, name: Name | None=None) -> datetime:
+        """The current time in UTC. It is saved like a step, so a resumed function gets the same
+value. Calls without a name are numbered in their order."""
+        ...
+
+    def uuid(self, name: Name | None=None) -> UUID:
+        """A random UUID that is saved like the value of `now`."""
+        ...
+
+    def random(self, name: Name | None=None) -> float:
+        """A random number from 0 up to but excluding 1 that is saved like the value of `now`."""
+        ...
+
+    def patched(self, name: Name) -> bool:
+        """Chooses between new and old code after a deploy. It is False for a job that had passed
+this point before the call was added, and True for all other jobs."""
         ...
 
     def event(self, name: Name, *events: str, timeout: Duration) -> Event | None:

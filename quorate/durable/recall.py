@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from heapq import heapify, heappop, heappush
@@ -23,7 +23,10 @@ TURNS_MAX = 30  # for code that has changed, or does other things first
 class Recall:
     """On one event loop. `waiting`: what is saved and was not asked for yet, by its key."""
 
-    def __init__(self, saved: dict[bytes, StepView]) -> None:
+    def __init__(
+        self, saved: dict[bytes, StepView], on_idle: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_idle = on_idle
         self._saved = saved
         self._began: list[tuple[int, bytes]] | None = None  # is made when somebody asks
         self._asked: list[tuple[float, int, asyncio.Future[None]]] = []
@@ -59,7 +62,7 @@ class Recall:
         """Returns once nobody has asked for a few turns."""
         if self._giving is None and not self._saved:
             return
-        await _turns(TURNS)
+        await turns(TURNS)
         while self._giving is not None:
             await asyncio.wait((self._giving,))
 
@@ -71,7 +74,7 @@ class Recall:
     async def _give(self) -> None:
         try:
             while self._asked:
-                await _turns(TURNS)
+                await turns(TURNS)
                 for _ in range(TURNS_MAX):
                     if not self._expects(self._asked[0][0]):
                         break
@@ -81,11 +84,13 @@ class Recall:
                 future = heappop(self._asked)[2]
                 if not future.done():
                     future.set_result(None)
-            await _turns(TURNS)
+            await turns(TURNS)
         finally:
             self._giving = None
             if self._asked:  # somebody came in the last turns
                 self._go_on()
+            else:
+                self._on_idle()
 
     def _expects(self, place: float) -> bool:
         """Whether something that began before this ended was not asked for yet."""
@@ -97,6 +102,6 @@ class Recall:
         return bool(self._began) and self._began[0][0] < place
 
 
-async def _turns(count: int) -> None:
+async def turns(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 
 from msgspec import UNSET, Raw, Struct, UnsetType
@@ -57,6 +58,10 @@ class Store(Protocol):
     def time(self) -> float:
         """By which waits end."""
         return asyncio.get_running_loop().time()
+
+    def now(self) -> datetime:
+        """The time of day that goes with `time`."""
+        return datetime.now(UTC)
 
     def is_held(self, asked_at: float | None = None) -> bool:
         """Whether no other attempt can have the job. `asked_at`: the cluster was asked then, and

@@ -46,6 +46,7 @@ class Tries:
         self._options = options
         self._count = 0
         self._began_at = 0.0
+        self._cancellations = 0  # that its task had received before the latest try began
 
     def go_on_after(self, saved: Raw) -> None:
         """Earlier attempts have tried it, too."""
@@ -58,14 +59,14 @@ class Tries:
 
     def begin(self, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         self._began_at = time.monotonic()
+        self._cancellations = _cancellations()
         seconds = self._options.timeout_seconds
         return call() if seconds is None else _within(seconds, call)
 
     def failed(self, error: Exception, began: int) -> Said | None:
         """What the cluster is told. None: the step was to stop, whatever it has made of that, and
         runs again."""
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
+        if _cancellations() > self._cancellations:
             if self._context.cancelled:
                 raise asyncio.CancelledError from error
             return None
@@ -87,6 +88,11 @@ class Tries:
         after_ms = retry_after_ms(error)
         pause = None if after_ms is None else after_ms / 1000
         return Said("tried", self._key, told, began, self.seconds, known=self._count, pause=pause)
+
+
+def _cancellations() -> int:
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
 
 
 async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:

@@ -42,6 +42,10 @@ class Unawaited:
         """A call that was cancelled before it began is closed, and not among them."""
         return [c for c in self._calls if inspect.getcoroutinestate(c) == inspect.CORO_CREATED]
 
+    def may_begin(self) -> bool:
+        """Whether a call has not begun yet, as that of a task that was created a moment ago."""
+        return bool(self._left())
+
     def check(self) -> None:
         """The function has returned. Raises NeverAwaited if it has forgotten one."""
         if not (left := self._left()):
@@ -72,4 +76,5 @@ def cause_of(context: Context | None, error: BaseException) -> BaseException:
 
 def _shown(call: Any) -> str:
     given = call.cr_frame.f_locals
-    return f"ctx.{call.__name__}({given.get('name') or given.get('question')!r}, ...)"
+    name = given.get("name") or given.get("question")
+    return f"ctx.{call.__name__}({name!r}, ...)" if name else f"ctx.{call.__name__}()"

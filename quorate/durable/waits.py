@@ -11,11 +11,13 @@ import asyncio
 import math
 import random
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import QuorateError
-from .idle import BUSY, SEEN_SECONDS, TIMED, state_of, tasks_of
+from .idle import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
 from .store import LOST, Said, Store
 
 if TYPE_CHECKING:
@@ -100,6 +102,13 @@ class Waits:
         elif not future.done():
             future.set_result(None)
 
+    def is_all_waiting(self, others: Iterable[Waited]) -> bool:
+        """Whether only durable waits and these futures could make the function go on."""
+        joined = self._context.joined()
+        if joined is None or self._function.timers.are_hidden:
+            return False
+        return state_of(tasks_of(self._context), [*self._until, *joined, *others]) == WAITING
+
     # -- leaving ---------------------------------------------------------------------------------
 
     @property
@@ -140,12 +149,14 @@ class Waits:
         context, is_stopping = self._context, self._context.shutdown_requested
         away_seconds = max(min(self._until.values(), default=0.0) - self._store.time(), 0.0)
         joined = context.joined()
-        if context.cancelled or not self._until or joined is None:
+        if context.is_stopped or not self._until or joined is None or self._function.is_busy:
             return None
         if away_seconds < self._store.patience.away_seconds_min and not is_stopping:
             return None
         tasks = tasks_of(context, since)
         state = state_of(tasks, [*self._until, *joined])
+        if self._function.timers.are_hidden:
+            state = min(state, TIMED)
         if state == TIMED and not is_stopping:
             self._store.stays(tasks, away_seconds)
         if state == BUSY or (state == TIMED and not is_stopping):
@@ -155,11 +166,14 @@ class Waits:
     async def _leave(self) -> None:
         """Nothing goes on meanwhile, or it would be done again elsewhere."""
         considered_at, pause = asyncio.get_running_loop().time(), self._store.patience.held_seconds
+        with suppress(QuorateError):  # The next call of the function gets this error, too.
+            await self._function.save_decisions()
         await asyncio.sleep(pause)  # others that leave now look at all tasks with this one
         for _ in range(TURNS):  # what has just ended may be about to wake others
             await asyncio.sleep(0)
         ready = self._ready(considered_at)
-        if ready is not None and not self._late:  # else nobody would hear of those ends
+        # Nobody would hear of ends that came meanwhile.
+        if ready is not None and not self._late and not self._function.has_unsaved_decisions:
             said = Said("leave", known=self._function.told, seconds=ready.away_seconds)
             try:
                 code = (await self._store.say(said)).code

@@ -33,6 +33,7 @@ from ..attempts.failures import (
 from ..attempts.forks import end_child
 from ..attempts.job_logging import close_line, keep_prints, keep_records
 from ..context import CURRENT, Context
+from ..durable.plain import finish_from_thread
 from ..durable.sending import DONE
 from ..durable.store import Store
 from ..durable.sync_context import SyncContext
@@ -61,6 +62,7 @@ class Port:
         self.trace_below = 0
         self.shutdown_requested = False
         self.non_retryable: tuple[type[BaseException], ...] = ()  # as the task says it
+        self.repeats: Collection[str] = ()
         self.store: PipeStore | None = None  # of the job that runs, if it has steps
         self._link = link
         self._lock = threading.Lock()  # threads of a task may log, too
@@ -87,6 +89,9 @@ class Port:
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
         return self.non_retryable
+
+    def repeats_of(self, context: Context) -> Collection[str]:
+        return self.repeats
 
     def sending_of(self, context: Context) -> PipeSending:
         return PipeSending(self.send)
@@ -210,6 +215,7 @@ class Process:
         if self._cpu_seconds:
             limit_cpu(self._cpu_seconds)
         self._port.worker_id, self._port.non_retryable = job.worker_id, task.non_retryable
+        self._port.repeats = task.repeats
         self._port.trace_seed, self._port.trace_below = job.trace_seed, job.trace_below
         context = self._context = ProcessContext(
             job.job_number,
@@ -236,10 +242,16 @@ class Process:
                 if inspect.iscoroutine(value):  # of a decorator around an `async def`
                     value = asyncio.run(value)
             except BeginAgain as again:
-                return wire.Again(encode(again.payload))
+                finish_from_thread(context, has_failed=True)
+                return (
+                    wire.Halted() if context.is_cleaning_up else wire.Again(encode(again.payload))
+                )
             finally:
                 end_child(sys.exception())
                 _stop_alarm()
+                finish_from_thread(context, has_failed=sys.exception() is not None)
+            if context.is_cleaning_up:
+                return wire.Halted()
             return wire.Done(None if value is None else encode_result(value))
         except ThreadStopped:
             return wire.Halted()

@@ -95,6 +95,8 @@ class ProcessFunction(Executor):
             raise
         pool.give(process)
         if isinstance(ended, wire.Halted):
+            if not context.cancelled:  # Only the function knew that its job is cancelled.
+                context.begin_clean_up()
             raise asyncio.CancelledError from (Stopped(where[0]) if where else None)
         if isinstance(ended, wire.Again):
             raise BeginAgain(msgspec.Raw(ended.payload))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Coroutine
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
@@ -75,4 +76,6 @@ async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     except (TypeError, AttributeError) as error:
         raise cause_of(stub, error) from error.__cause__
     finally:
+        if stub.has_steps:
+            await stub.function().finish(has_failed=sys.exception() is not None)
         await tools.close()

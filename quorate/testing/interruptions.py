@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from .. import payloads
 from ..attempts.failures import text_of, type_name
 from ..durable import names
+from ..durable.decisions import decision_of
 from ..durable.names import StepNameError
 from ..durable.results import StepRefused
 from ..durable.store import Said
@@ -166,7 +167,7 @@ class Interruptions:
                         f"{_shown(before)} before"
                     )
         for item in store.ended:
-            if (key := names.read(item.name)) not in again.asked:
+            if (key := names.read(item.name)) not in again.asked and decision_of(item) is None:
                 return f"it does not ask for {self._told(key)} any more, which was done"
         if outcome.told != self._expected.told:
             return f"it {outcome.told} there, and {self._expected.told} without that"

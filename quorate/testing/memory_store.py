@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -69,6 +69,10 @@ class MemoryStore(Store):
     def time(self) -> float:
         """Seconds of a clock that only grows."""
         return asyncio.get_running_loop().time() + self._skipped
+
+    def now(self) -> datetime:
+        """The real time of day, plus all the time that was skipped."""
+        return datetime.now(UTC) + timedelta(seconds=self._skipped)
 
     def jump(self, seconds: float) -> None:
         """So much later, whoever waits for that."""

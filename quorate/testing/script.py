@@ -11,6 +11,7 @@ from msgspec import Raw
 
 from .. import payloads
 from ..durable import names
+from ..durable.decisions import decision_of
 from ..durable.function import STEP, Function
 from ..durable.names import Name
 from ..durable.recall import Recall
@@ -128,6 +129,7 @@ class Replay(Script):
             names.read(item.name): item
             for item in ended
             if item.kind == "step" and item.status != "retrying" and item.number > saved
+            if decision_of(item) is None
         }
         self._recall = Recall(self._ended)
 

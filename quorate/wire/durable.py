@@ -18,6 +18,8 @@ STEP_BYTES_MAX = 4 << 20  # of one result
 JOB_BYTES_MAX = 64 << 20  # of all results of a job
 MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
+CLEAN_UP_NAME = b'"(has clean-up)"'
+CANCELLATION_NAME = b'"(cancelled)"'
 ONLY_DEAD_FROM_STEP = (
     "only a dead letter can be retried from a step: `quorate jobs clone ID --from STEP` has a copy "
     "of this job begin there"
@@ -25,7 +27,7 @@ ONLY_DEAD_FROM_STEP = (
 
 Kind = Literal[
     "completed", "failed", "tried", "sleep", "slept", "wait", "call", "missed", "close", "leave",
-    "again",
+    "again", "clean_up",
 ]  # fmt: skip
 Number = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 WaitNumber = Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]
@@ -54,7 +56,9 @@ class Move(Request):
     `wait`, or is forgotten by `close`. `call` waits for the end of a new job, which `value`
     describes as a CallRequest; to `close` that cancels it. `leave`: nothing is left to do for so
     many seconds, unless others have ended more waits than `known`. `again`: the job begins anew,
-    with `value` as its payload."""
+    with `value` as its payload. `clean_up`: the function has steps to run when its job is
+    cancelled. A cancellation then only adds a record of the kind `cancellation` and wakes the
+    function, and the job ends when an attempt fails with the error type `cancelled`."""
 
     job_id: JobId
     attempt: AttemptNumber
@@ -124,7 +128,9 @@ class StepView(Answer):
     COMPONENT: ClassVar[str] = "FunctionStepAnswer"
 
     name: JsonValue
-    kind: Annotated[str, choice("step", "sleep", "event", "job", "question")] = "step"
+    kind: Annotated[
+        str, choice("step", "sleep", "event", "job", "question", "clean_up", "cancellation")
+    ] = "step"
     status: Annotated[
         str, choice("completed", "failed", "retrying", "waiting", "missed", "cancelled")
     ] = ""

@@ -31,6 +31,12 @@ from .running import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, Running
 logger = logging.getLogger("quorate.worker")
 
 
+def _has_cleaned_up(run: Running, error: BaseException | None) -> bool:
+    """Whether the function of a cancelled job has reached the end of its clean-up."""
+    is_cleaning_up = run.made is not None and run.made.is_cleaning_up
+    return is_cleaning_up and isinstance(error, asyncio.CancelledError)
+
+
 class Endings:
     """Says each of them once."""
 
@@ -50,7 +56,7 @@ class Endings:
             self._fail_timeout(run, error)
         elif error is None:
             self._outbox.done(run.key, output, run.log_text())
-        elif reason == STOPPED:  # in whatever way: the job is cancelled, so nothing has failed
+        elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
             message = message or "stopped, as the cluster asked"
             self._outbox.failed(run.key, "cancelled", message, False, run.log_text())
@@ -128,7 +134,7 @@ class Endings:
     def tell(self, run: Running, error: BaseException | None, seconds: float) -> None:
         """For what counts attempts."""
         outcome: Outcome = "completed"
-        if run.stop_reason not in (None, TIMEOUT):
+        if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
             outcome = "stopped"
         elif error is not None or run.stop_reason == TIMEOUT:
             executor = run.kind.executor

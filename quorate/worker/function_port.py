@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextvars import Context as Variables
 from typing import Any
 
@@ -12,7 +12,7 @@ from ..attempts.failures import text_of
 from ..context import CROWD, WAITING_MAX, Context
 from ..durable.store import IN_THREAD, LOST, NoStore, Store
 from ..durable.sync_context import SyncContext
-from ..errors import QuorateError
+from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
 from .frames import Key
 from .port import JobPort
@@ -39,6 +39,28 @@ class FunctionPort(JobPort):
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
         """As the task says it."""
         return self._executors[context.name].non_retryable
+
+    def repeats_of(self, context: Context) -> Collection[str]:
+        """The interruptions after which the task may run again."""
+        return self._executors[context.name].repeats
+
+    def task_of(self, context: Context) -> asyncio.Task[Any] | None:
+        """None for a plain function, which is stopped through its thread."""
+        run = self.running.get(context.key)
+        return None if run is None or isinstance(context, SyncContext) else run.task
+
+    async def finish(self, run: Running, error: BaseException | None) -> BaseException | None:
+        """Waits for the steps that the function has left running. Returns the attempt's error."""
+        context = run.context()
+        error = context.refusal or error
+        if not context.has_steps:
+            return error
+        function = context.function()
+        if function.is_unfinished or context.unawaited is not None:
+            await function.finish(has_failed=error is not None, gives_up=lambda: run.settled)
+        if context.is_cleaning_up and (error is None or isinstance(error, BeginAgain)):
+            return asyncio.CancelledError()
+        return error
 
     @property
     def is_full(self) -> bool:

@@ -20,6 +20,7 @@ from typing import Any, cast
 from .. import payloads
 from ..attempts import forks
 from ..context import CURRENT, Context
+from ..executors.async_function import AsyncFunction
 from ..watchers import WATCHERS
 from ..wire.parsing.origins import split_origin
 from .burst import Burst
@@ -239,7 +240,8 @@ class JobTasks(FunctionPort):
             if answer is None:
                 if run.stop_reason is not None:  # told to stop before the first step
                     raise asyncio.CancelledError
-                payload = await self._filled(run) if kind.has_references else run.payload
+                is_ready = not (kind.has_references or run.has_steps)
+                payload = run.payload if is_ready else await self._prepared(run)
                 value = await kind.executor.start(payload, get_context)
             else:
                 value = await answer
@@ -252,8 +254,8 @@ class JobTasks(FunctionPort):
             if self._is_collected(caught, run.task):
                 raise
             error = caught
-        error = error if run.made is None else run.made.refusal or error
         forks.end_child(error)
+        error = error if run.made is None else await self.finish(run, error)
         run.stop_at = 0.0  # telling of the end is no work of the job's: it is not out of time
         if self.costs is not None and self.costs.telling:
             await self.costs.told(run.key)  # of a job that has ended nobody would take it
@@ -280,7 +282,13 @@ class JobTasks(FunctionPort):
         if self.accepting:
             self._outbox.credit(1)
 
-    async def _filled(self, run: Running) -> bytes:
+    async def _prepared(self, run: Running) -> bytes:
+        """Fetches what the job needs before it starts, and returns its payload."""
+        if run.has_steps and isinstance(run.kind.executor, AsyncFunction):
+            # Otherwise the function's own timers would run while its steps are fetched.
+            await run.context().function().read_past()
+        if not run.kind.has_references:
+            return run.payload
         payload, run.origin = split_origin(run.payload)
         return payload if self.fill is None else await self.fill(run.key, payload)
 

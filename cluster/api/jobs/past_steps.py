@@ -16,6 +16,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.tenants import shown
 from cluster.api.jobs.labels import refuse
 from cluster.api.render import time_field, time_text
+from cluster.machine.durable.cancelling import FORCE_AFTER_MS
 from cluster.machine.durable.records import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
@@ -98,6 +99,9 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
         yield "a large result of its steps would have to wait for room", 0
     if row is None:
         return
+    if row.cancellation() is not None:
+        again = f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
+        yield f"it was cancelled and ends after its clean-up steps; to skip them, {again}", 0
     for wait in row.waits[:WAITS_TOLD_MAX]:
         what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
         if wait.events:

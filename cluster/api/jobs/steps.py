@@ -25,6 +25,7 @@ from cluster.api.jobs.past_steps import first_again, function_of
 from cluster.api.jobs.submission import NO_ROOM, propose
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable import records
 from cluster.machine.durable.records import (
     OWN,
@@ -53,7 +54,12 @@ routes = Routes("jobs")
 ANSWER_BYTES = 4 << 20
 TRIED_MAX = 1_000_000
 FAR_MS = 30 * 86_400_000
-KINDS = {"completed": records.COMPLETED, "failed": records.FAILED, "tried": records.TRIED}
+KINDS = {
+    "completed": records.COMPLETED,
+    "failed": records.FAILED,
+    "tried": records.TRIED,
+    "clean_up": records.CLEAN_UP,
+}
 SHOWN = {
     records.COMPLETED: ("step", "completed"),
     records.FAILED: ("step", "failed"),
@@ -65,6 +71,8 @@ SHOWN = {
     records.BROKEN: ("job", "failed"),
     records.ANSWER: ("question", "completed"),
     records.SILENCE: ("question", "missed"),
+    records.CLEAN_UP: ("clean_up", "completed"),
+    records.CANCELLED: ("cancellation", "completed"),
 }
 AFTER_ALL = wire.STEPS_MAX + 1  # numbers of what a function has ended
 STEPS = (records.COMPLETED, records.FAILED, records.TRIED)
@@ -195,6 +203,8 @@ async def _prepared(
     if told := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", told)
     spec = job.kind.spec
+    if move.kind == "clean_up":
+        require_level(services.raft.feature_level, ISOLATION, "clean-up after a cancellation needs")
     if move.kind in ("call", "again"):
         with as_job(services, spec.queue, job_id):
             move = await with_data_quoted(services, spec, job.payload, move)

@@ -32,7 +32,9 @@ from cluster.machine.durable.table import Functions
 from cluster.machine.durable.waking import functions, next_event, take_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.unfinished import step_aside
+from cluster.machine.jobs.ending.holding import has_stopped
+from cluster.machine.jobs.ending.unfinished import cancelled_for, step_aside
+from cluster.machine.jobs.moves import cancel_one
 from cluster.machine.results import PerJob, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -123,6 +125,10 @@ def _book(
             close(state, row, wait, effects)
         return 0
     if isinstance(move, Renew):
+        if (reason := cancelled_for(state, job)) is not None:  # Renewing would forget that.
+            cancel_one(state, job, reason, effects)
+            has_stopped(state, job.id, job.attempt, 0)
+            return 0
         renew(state, job, row, move.payload, effects)
         return 0
     if fault := _fault_of(table, row, move.wait.size):

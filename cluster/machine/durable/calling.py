@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.durable.callers import CALLERS, CALLS, UNDOS, Called, Caller
+from cluster.machine.durable.cancelling import begin_clean_up
 from cluster.machine.durable.records import BROKEN, ENDED, Call, Function, Wait
 from cluster.machine.durable.repeating import repeat
 from cluster.machine.durable.waking import end_wait, functions
@@ -178,8 +179,9 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
             if wait.awaited_job == job_id:
                 functions(state).close(function, wait)
     job = state.own(job_id) if called.is_own else None
-    if job is not None:
-        cancel_one(state, job, f"job {row.job_id}, which called it, {why}", effects)
+    reason = f"job {row.job_id}, which called it, {why}"
+    if job is not None and not begin_clean_up(state, job, reason, effects):
+        cancel_one(state, job, reason, effects)
 
 
 def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:

@@ -19,7 +19,11 @@ from cluster.plan import Count, Id, Ms
 # came in time. ENDED: the job that was waited for, which has completed. BROKEN: it has not. ANSWER:
 # to a question, and whose stands as `event`. SILENCE: nobody answered in time.
 COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
-OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE})  # that the function itself ends
+# From feature level 12 on; see `cancelling.py`. CLEAN_UP: the function has steps to run when it is
+# cancelled. CANCELLED: it was cancelled, for the reason in `value`.
+CLEAN_UP, CANCELLED = 20, 21
+# The kinds of records that the function itself saves.
+OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
 EVENTS_MAX = 20  # that one wait is for
 ROW_BYTES = 200  # of a record or a wait, beside its texts
 
@@ -88,6 +92,12 @@ class Function(Struct, array_like=True, gc=False):
 
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)
+
+    def has_clean_up(self) -> bool:
+        return any(record.kind == CLEAN_UP for record in self.records)
+
+    def cancellation(self) -> Record | None:
+        return next((record for record in self.records if record.kind == CANCELLED), None)
 
 
 class _Move(Struct, array_like=True, frozen=True, gc=False):

@@ -16,6 +16,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     SubmitMixed,
 )
+from cluster.machine.durable.cancelling import begin_clean_up, cleans_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.in_blocks import cancel_in_blocks
@@ -124,6 +125,12 @@ def _begun(rows: Iterable[Job | None]) -> set[int]:
     return {row.id for row in rows if row is not None and row.state == lifecycle.RUNNING}
 
 
+def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
+    """The jobs among these whose functions run clean-up steps when they are cancelled."""
+    functions = state.tables.functions.by_job
+    return {i for i in job_ids if i in functions and cleans_up(state, i)} if functions else set()
+
+
 @reduces(CancelJobs)
 def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
@@ -137,10 +144,11 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
             continue
         rows = state.own_all(some)
         has_begun = _begun(rows) if command.only_pending else ()
-        if command.undo_id:
+        cleaning = _cleaning_up(state, some)
+        if command.undo_id:  # A cancellation whose clean-up runs cannot be taken back.
             live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
-            yield from undo_log.keep_live(state, [*live.values()])
-        if cancel_alike(state, rows, command.reason, effects):
+            yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
+        if not cleaning and cancel_alike(state, rows, command.reason, effects):
             codes += [0] * len(rows)
             continue
         for job_id, job in zip(some, rows, strict=True):
@@ -151,6 +159,7 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
             if job_id in has_begun:
                 codes.append(int(Rejected.NOT_READY))
                 continue
-            cancel_one(state, job, command.reason, effects)
+            if job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
+                cancel_one(state, job, command.reason, effects)
             codes.append(0)
     return PerJob(codes)

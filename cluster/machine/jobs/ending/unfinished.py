@@ -102,6 +102,9 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     if extra.stop_by_ms:
         _end_as_asked(state, job, failure.error_message, failure.log, effects)
         return
+    if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
+        _end_as_asked(state, job, reason or "cancelled", failure.log, effects)
+        return
     job.failures += 1
     retry_at_ms = max(failure.retry_at_ms, state.now_ms)
     if not failure.retry_at_ms or _is_past_deadline(job, retry_at_ms):
@@ -113,6 +116,13 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     state.totals.retries += 1
     effects.jobs_retrying += 1
     _come_back(state, job, retry_at_ms, effects)
+
+
+def cancelled_for(state: State, job: Job) -> str | None:
+    """Why the job was cancelled, if its function is running its clean-up steps."""
+    row = state.tables.functions.find(job.id)
+    record = None if row is None else row.cancellation()
+    return None if record is None else msgspec.json.decode(record.value, type=str)
 
 
 def came_further(state: State, job: Job) -> bool:
