@@ -39,7 +39,7 @@ from .wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange
 from .wire.secrets import SecretView
 from .wire.sign_on import SignOn, SignOnView
 from .wire.started import EventName, StartedRequest
-from .wire.tasks import TaskNameView
+from .wire.tasks import DeclareAnswer, TaskNameView, TaskOptions
 from .wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
 from .wire.tenants import Quotas, TenantView
 from .wire.undo import TakeBackAnswer, UndoableView
@@ -460,7 +460,7 @@ class SyncLimits:
         ...
 
 class SyncTaskNames:
-    """All jobs of one name, whatever their queue. The list has those that are paused or limited."""
+    """All jobs of one name, whatever their queue. The list has the tasks that are paused, limited or have declared options."""
     def get(self, name: str, *, consistency: Consistency | None=None) -> TaskNameView:
         """The one of this name."""
         ...
@@ -474,6 +474,12 @@ class SyncTaskNames:
         """Starts no more jobs of this name; what runs goes on."""
         ...
     def resume(self, name: str) -> TaskNameView:
+        ...
+    def declare(self, tasks: Mapping[str, TaskOptions], *, queues: Sequence[str], release: str | None=None, replace: bool=True) -> DeclareAnswer:
+        """Stores the default options of tasks for these queues. Workers call this when they start."""
+        ...
+    def forget(self, name: str) -> None:
+        """Deletes the declared options of a task. The next worker that starts with the task declares them again."""
         ...
     def open_breaker(self, name: str, *, note: str='') -> TaskNameView:
         """Holds jobs of this name back; one at a time tries, until one succeeds."""

@@ -15,8 +15,10 @@ from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import shown_task
+from cluster.api.declarations import declared_views, queue_view
 from cluster.api.errors import require_level
 from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.submission import propose
 from cluster.api.limits import More, breaker_texts, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_texts, note_of, set_control
@@ -24,9 +26,10 @@ from cluster.api.render import time_field
 from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.own_tasks import named
+from cluster.machine.access.own_tasks import OF_TENANT, named
 from cluster.machine.base import pages
-from cluster.machine.levels import HOLDS
+from cluster.machine.declarations import DeleteDeclaration, row_name
+from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.machine.limits.table import Subject
 from quorate.wire import tasks as wire
 from quorate.wire.base import Page
@@ -66,14 +69,19 @@ def task_of(call: Call[Any, Any]) -> str:
 def task_answer(services: Services, name: str) -> wire.TaskNameView:
     state = services.raft.state
     said, limit = views.control(state, "task", name), views.limit(state, Subject("task", name))
+    tenant, _, task = name.rpartition(OF_TENANT)
     since = time_field(said.paused_ms)
     limits = *limit_texts(limit), *breaker_texts(services, limit)
     return wire.TaskNameView(
-        shown_task(name), bool(said.paused_ms), since, said.note or None, *limits
-    )
+        shown_task(name), bool(said.paused_ms), since, said.note or None, *limits,
+        default_queue=queue_view(services, tenant, task),
+        declared=declared_views(services, tenant, task),
+    )  # fmt: skip
 
 
-@routes.add("GET", "/v1/tasks", "List the task names that are paused or limited", need=READ_TENANT)
+@routes.add(
+    "GET", "/v1/tasks", "List the tasks that are paused, limited or declared", need=READ_TENANT
+)
 async def list_tasks(call: Call[None, NamesQuery]) -> Page[wire.TaskNameView]:
     services = call.services
     tenant = WHO.get().tenant
@@ -86,6 +94,20 @@ async def list_tasks(call: Call[None, NamesQuery]) -> Page[wire.TaskNameView]:
 @routes.add("GET", "/v1/tasks/{name}", "Show what is said of a task name", need=READ_TENANT)
 async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
     return task_answer(call.services, task_of(call))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/tasks/{name}/options",
+    "Delete the options that workers have declared for a task",
+    need=OPERATE_TENANT,
+    problems=("unknown_declaration", "feature_level"),
+)
+async def forget_task_options(call: Call[None, Query]) -> None:
+    """The next worker that starts with the task declares them again."""
+    require_level(call.services.raft.feature_level, ISOLATION, "declared options of tasks need")
+    tenant, _, task = task_of(call).rpartition(OF_TENANT)
+    await propose(call.services, DeleteDeclaration(row_name(tenant, task)))
 
 
 @routes.add(

@@ -18,6 +18,7 @@ MODULES = (
     "calendars",
     "alerts.channels",
     "checkins",
+    "declarations",
     "durable.noun",
     "durable.questions",
     "events",

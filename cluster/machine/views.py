@@ -14,6 +14,7 @@ from msgspec import Struct
 from cluster.machine.access.keys import Keys, Opening
 from cluster.machine.access.tenants import Tenant
 from cluster.machine.audit.trail import Audit
+from cluster.machine.declarations import declarations
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.listing import Failure, failures
 from cluster.machine.jobs.dead_letters.table import DeadJob
@@ -361,6 +362,7 @@ def has_task(state: State, name: str) -> bool:
         name in tables.task_names
         or name in tables.controls.tasks
         or name in tables.limits.tasks
+        or name in declarations(state).tasks
         or tables.workers.force.takers("", name) > 0
     )
 

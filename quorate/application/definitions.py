@@ -134,7 +134,7 @@ def judged(decode: Callable[[bytes], Any], text: bytes) -> Any:
 
 
 def _labels(request: Any) -> Iterator[tuple[str, str]]:
-    yield from (("name", str(request.name)), ("queue", request.queue))
+    yield from (("name", str(request.name)), ("queue", request.queue or "default"))
     for name in ("tags", "locks", "keys", "requires", "avoids", "prefers"):
         for text in getattr(request, name) or ():
             yield name, text

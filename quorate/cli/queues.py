@@ -6,10 +6,10 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .answers import Shown, ask, done, rows
+from .answers import Shown, ask, done, item, plain, rows
 from .irreversible import goes_on, is_watched, yes_option
 from .options import Commands, UsageError, leaf, option, seconds, with_client
-from .output import print_done
+from .output import print_done, wants_json
 from .progress import progress
 from .simple import add_list, add_show
 from .undo import way_back_for_many
@@ -23,7 +23,8 @@ COLUMNS = (
     "note",
 )  # fmt: skip
 TASK_COLUMNS = (
-    "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note"
+    "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note",
+    "default_queue", "options",
 )  # fmt: skip
 PURGED_IN_PART = "purge it again for the rest; `quorate undo --list` has what was done until then"
 
@@ -62,7 +63,9 @@ def add(verbs: Commands) -> None:
 
 def add_tasks(verbs: Commands) -> None:
     """Declares the verbs of `tasks`."""
-    ask(verbs, "list", run_tasks, "list the names that are paused or limited")
+    ask(verbs, "list", run_tasks, "list the tasks that are paused, limited or have options")
+    show = ask(verbs, "show", run_show_task, "the declared options, pause and limits of a task")
+    forget = ask(verbs, "forget", run_forget_task, "delete the declared options of a task")
     limit_task = ask(verbs, "limit", run_limit_task, "how many jobs of a name run, or start")
     pause_task = ask(verbs, "pause", run_pause_task, "start no more jobs of a name")
     resume_task = ask(verbs, "resume", run_resume_task, "start jobs of a name again")
@@ -71,7 +74,7 @@ def add_tasks(verbs: Commands) -> None:
     break_task = ask(verbs, "breaker", run_break_task, "hold jobs back until one succeeds")
     break_task.add_argument("name")
     open_options(break_task)
-    for parser in (pause_task, resume_task, limit_task):
+    for parser in (show, forget, pause_task, resume_task, limit_task):
         parser.add_argument("name")
     option(pause_task, "--note", scope="queue", help="why, for whoever wonders")
 
@@ -123,7 +126,30 @@ def run_purge(args: Namespace) -> int:
 
 async def run_tasks(client: Client, args: Namespace) -> Shown:
     """quorate tasks list"""
-    return rows(await client.task_names.list(), TASK_COLUMNS)
+    found = plain(await client.task_names.list())
+    for each in () if wants_json(args) else found:
+        each["options"] = "; ".join(filter(None, map(_options_text, each["declared"]))) or None
+    return rows(found, TASK_COLUMNS)
+
+
+def _options_text(declared: dict[str, Any]) -> str:
+    """Simple values are shown in full. `quorate tasks show` has the others."""
+    return " ".join(
+        name if isinstance(value, dict | list) else f"{name}={value}"
+        for name, value in declared["options"].items()
+    )
+
+
+async def run_show_task(client: Client, args: Namespace) -> Shown:
+    """quorate tasks show"""
+    return item(await client.task_names.get(args.name))
+
+
+async def run_forget_task(client: Client, args: Namespace) -> Shown:
+    """quorate tasks forget"""
+    await client.task_names.forget(args.name)
+    text = f"deleted the options of task {args.name}; its next worker declares them again"
+    return done(text, {"name": args.name})
 
 
 async def run_share(client: Client, args: Namespace) -> Shown:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def add_started(parser: ArgumentParser, scope: str) -> None:
-    option(parser, "--queue", scope=scope, default="default", help="of its jobs (default)")
+    option(parser, "--queue", scope=scope, help="of its jobs (as the task declares, or default)")
     option(
         parser, "--key", scope=scope, metavar="FIELD",
         help="whose it is, as customer: jobs of one key begin in their order",
@@ -33,7 +33,9 @@ def started(args: Namespace) -> StartedRequest:
         raise UsageError('--job takes an object, as {"max_retries": 9}')
     if args.job.keys() & {"payload", "command"}:
         raise UsageError(f"--job: {TOLD}")
-    said: dict[str, Any] = {"queue": args.queue, **args.job, "name": args.task}
+    said: dict[str, Any] = {**args.job, "name": args.task}
+    if args.queue is not None:
+        said.setdefault("queue", args.queue)
     if args.key is not None:
         said["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
     try:

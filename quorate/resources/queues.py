@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from msgspec import UNSET, UnsetType
 
 from ..wire.limits import BreakerRequest
 from ..wire.queues import PurgedQueue, PurgeQueueRequest, QueueChange, QueuePauseRequest, QueueView
-from ..wire.tasks import NameChange, TaskNameView
+from ..wire.tasks import DeclareAnswer, DeclareRequest, NameChange, TaskNameView, TaskOptions
 from .base import MANY_SECONDS, Listed, Paged, Readable
 
 __all__ = ["QueueView", "Queues", "TaskNameView", "TaskNames"]
@@ -83,7 +83,8 @@ class Queues(Paged[QueueView], Readable[QueueView]):
 
 
 class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
-    """All jobs of one name, whatever their queue. The list has those that are paused or limited."""
+    """All jobs of one name, whatever their queue. The list has the tasks that are paused,
+    limited or have declared options."""
 
     path, view = "tasks", TaskNameView
 
@@ -113,6 +114,24 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
 
     async def resume(self, name: str) -> TaskNameView:
         return await self._post(name, "resume", {})
+
+    async def declare(
+        self,
+        tasks: Mapping[str, TaskOptions],
+        *,
+        queues: Sequence[str],
+        release: str | None = None,
+        replace: bool = True,
+    ) -> DeclareAnswer:
+        """Stores the default options of tasks for these queues. Workers call this when they
+        start."""
+        body = DeclareRequest(dict(tasks), [*queues], release, replace)
+        return await self._ask(DeclareAnswer, "POST", f"/v1/{self.path}", body)
+
+    async def forget(self, name: str) -> None:
+        """Deletes the declared options of a task. The next worker that starts with the task
+        declares them again."""
+        await self._transport.request("DELETE", self._at(name, "options"))
 
     async def open_breaker(self, name: str, *, note: str = "") -> TaskNameView:
         """Holds jobs of this name back; one at a time tries, until one succeeds."""

@@ -15,6 +15,9 @@ from .parsing.job_fields import (
     Costs,
     Description,
     Instant,
+    JobPriority,
+    JobQueue,
+    JobRetries,
     Keys,
     LockNames,
     Metadata,
@@ -109,8 +112,8 @@ class JobRequest(Request, gc=False):
 
     name: TaskName | UnsetType = UNSET
     payload: Payload = UNSET
-    queue: QueueName = "default"
-    priority: Priority = 5
+    queue: JobQueue = UNSET
+    priority: JobPriority = UNSET
     delay_seconds: Delay | None = None
     run_at: Instant | None = None
     schedule: Annotated[
@@ -120,7 +123,7 @@ class JobRequest(Request, gc=False):
         str | None, Meta(description="Of `schedule`: an IANA name; left out, UTC.")
     ] = None
     command: CommandLine | None = None
-    max_retries: Retries = 3
+    max_retries: JobRetries = UNSET
     retry: RetryRequest | None = None
     timeout_seconds: Timeout | None = None
     expires_at: Instant | None = None

@@ -156,22 +156,25 @@ def needs(name: str, other: str, told: str = "") -> Rule:
     return Rule(broken, schema, name)
 
 
-def alone(name: str, *beside: str, told: str) -> Rule:
-    """If `name` is given, no other field is but those."""
+def alone(name: str, *beside: str, told: str, usual: Mapping[str, Any] | None = None) -> Rule:
+    """If `name` is given, no other field is but those. A field that has its value in `usual` counts
+    as left out."""
 
     def others(kind: type) -> dict[str, Any]:
-        return {n: default for n, default in _defaults(kind).items() if n not in (name, *beside)}
+        defaults = {**_defaults(kind), **(usual or {})}
+        return {n: default for n, default in defaults.items() if n not in (name, *beside)}
 
     def broken(request: Any) -> Broken | None:
         if not is_given(getattr(request, name)):
             return None
         for other, default in others(type(request)).items():
-            if getattr(request, other) != default:
+            if getattr(request, other) not in (default, UNSET):
                 return f"/{other}", told
         return None
 
     def schema(kind: type) -> Schema:
-        only = {**given(kind, name), **left_out(kind, *others(kind))}
+        silent_ones = {other: _silence(default) for other, default in others(kind).items()}
+        only = {**given(kind, name), **silent_ones}
         return {"anyOf": [unless(left_out(kind, name)), with_fields(only, name)]}
 
     return Rule(broken, schema, name)

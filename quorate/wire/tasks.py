@@ -1,14 +1,103 @@
-"""Tasks: what operators say of all jobs of one name, whatever their queue."""
+"""Tasks: the options that workers declare for them, and the pauses and limits of operators."""
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, Any, ClassVar
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
-from .base import Answer, Time
+from .base import Answer, Request, Time
 from .limits import BreakerCount, ProbeSeconds
+from .parsing.job_fields import (
+    CallbackRequest,
+    Costs,
+    Description,
+    Keys,
+    Label,
+    LockNames,
+    Metadata,
+    Priority,
+    QueueName,
+    QueueTimeout,
+    Resources,
+    Retries,
+    RetryRequest,
+    Tags,
+    Timeout,
+    TotalTimeout,
+    WorkerLabels,
+)
 from .queues import TaskChange
+
+
+class TaskOptions(Request):
+    """The defaults of a task's jobs. The fields are those of POST /v1/jobs."""
+
+    queue: QueueName | None = None
+    priority: Priority | None = None
+    max_retries: Retries | None = None
+    retry: RetryRequest | None = None
+    timeout_seconds: Timeout | None = None
+    queue_timeout_seconds: QueueTimeout | None = None
+    total_timeout_seconds: TotalTimeout | None = None
+    tags: Tags | None = None
+    keys: Keys | None = None
+    costs: Costs | None = None
+    locks: LockNames | None = None
+    resources: Resources | None = None
+    requires: WorkerLabels | None = None
+    avoids: WorkerLabels | None = None
+    prefers: WorkerLabels | None = None
+    description: Description | None = None
+    metadata: Metadata | None = None
+    on_success: CallbackRequest | None = None
+    on_failure: CallbackRequest | None = None
+
+
+class DeclareRequest(Request):
+    """A worker's tasks and their options. A task with empty options removes earlier ones."""
+
+    tasks: Annotated[dict[Label, TaskOptions], Meta(max_length=1_000)]
+    queues: Annotated[
+        list[QueueName],
+        Meta(
+            min_length=1,
+            max_length=1_000,
+            description="The queues that the worker serves. The options apply only in these.",
+        ),
+    ]
+    release: Annotated[Label | None, Meta(description="Shown beside the options.")] = None
+    replace: Annotated[
+        bool, Meta(description="false: queues in which a task is already declared stay unchanged.")
+    ] = True
+
+
+class NotDeclared(Answer):
+    """Options of one task that were not stored. `code` is that of a problem document."""
+
+    COMPONENT: ClassVar[str] = "NotDeclaredAnswer"
+
+    task: str
+    code: str = ""
+    detail: str = ""
+
+
+class DeclareAnswer(Answer):
+    """`changed` names the tasks whose options changed. `refused` says what was not stored."""
+
+    changed: list[str] = []
+    refused: list[NotDeclared] = []
+
+
+class DeclaredOptions(Answer):
+    """The options that a task has in some queues, and the release that declared them."""
+
+    COMPONENT: ClassVar[str] = "DeclaredOptionsAnswer"
+
+    queues: list[str] = []
+    options: dict[str, Any] = {}
+    release: str | None = None
+    declared_at: Time | None = None
 
 
 class TaskNameView(Answer):
@@ -26,6 +115,10 @@ class TaskNameView(Answer):
     breaker: int | None = None
     probe_seconds: float | None = None
     breaker_opened_at: Time | None = None
+    default_queue: Annotated[str, Meta(description="Where a job goes that names no queue.")] = (
+        "default"
+    )
+    declared: Annotated[list[DeclaredOptions], Meta(description="Newest first.")] = []
 
 
 class NameChange(TaskChange, kw_only=True):

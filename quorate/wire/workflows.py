@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType, json
 
 from .base import Answer, JsonValue, Request, Time, choice
 from .parsing.job_fields import (
+    BUILT_IN_OPTIONS,
     KEY_CHARACTERS_MAX,
     CallbackRequest,
     Instant,
@@ -145,11 +146,11 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         Rule(_waits_as_a_job, lambda kind: NO_JOB),
         alone(
             "wait_for", "id", "after", "join", "queue", "priority", "keys",
-            told="a step with `wait_for` runs nothing: leave this out",
+            told="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
         ),
         alone(
             "workflow", "id", "after", "join", "payload", "priority", "keys",
-            told="give this to the steps inside of `workflow`",
+            told="give this to the steps inside of `workflow`", usual=BUILT_IN_OPTIONS,
         ),
         work("workflow", "wait_for"),
         needs("max_parallel", "each"),
@@ -205,7 +206,10 @@ class WorkflowRequest(Request):
     steps: Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)]
     key: Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX)] | None = None
     key_ttl_seconds: Annotated[Seconds | None, Meta(description="Left out: a day.")] = None
-    priority: Annotated[Priority, Meta(description="Of steps and undos that have none.")] = 5
+    priority: Annotated[
+        Priority | UnsetType,
+        Meta(description="Of steps and undos that have none. Left out: as their tasks declare."),
+    ] = UNSET
     keys: Annotated[Keys | None, Meta(description="Every step and undo has these, too.")] = None
     timeout_seconds: Annotated[
         Seconds | None,

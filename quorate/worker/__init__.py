@@ -33,8 +33,10 @@ from ..large_outputs import LargeOutputs
 from ..transport import node_list
 from ..wire.outgoing.addresses import AddressRules
 from ..wire.parsing.prices import PRICE
+from ..wire.parsing.releases import RELEASE
 from .bound import application_of, beside, left_out, queues_of, require_sense, tell_tasks
 from .costs import CostReporter
+from .declarations import Declarer
 from .descriptors import Descriptors
 from .failed import ResultsUndelivered, WorkerAborted
 from .leftovers import end_leftovers
@@ -183,6 +185,7 @@ class Worker:
         self._hurry = asyncio.Event()  # the grace has begun
         self._abort = asyncio.Event()
         self._runner: Runner | None = None
+        self._declarer: Declarer | None = None
         self._parts: LinkParts | None = None
         self._task: asyncio.Task[None] | None = None
         self._leave_by = 0.0  # on the loop's clock, once it is known
@@ -272,7 +275,7 @@ class Worker:
             runner,
             outbox,
             self._on_drain,
-            self.registered.set,
+            self._on_registered,
             watchdog,
             self._credentials,
         )
@@ -284,7 +287,7 @@ class Worker:
         loop = asyncio.get_running_loop()
         beside_jobs = (
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
-            self._sync_schedules(),
+            self._declare(),
             end_leftovers(executors.values(), self.nodes, self._credentials),
         )
         parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in beside_jobs]
@@ -340,6 +343,8 @@ class Worker:
         if self.app is not None:
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
+            release = self.labels.get(RELEASE)
+            self._declarer = Declarer(self.app.tasks, self.queues, release, self._client)
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.get_running_loop().create_task(self.run())
@@ -353,14 +358,39 @@ class Worker:
         except ResultsUndelivered as undelivered:  # the whole cluster may be stopping, too
             logger.warning("%s", undelivered)
 
+    def _client(self) -> Client:
+        """The application's own client may know another cluster."""
+        return Client(self.nodes, key=self._credentials.key(), retry_seconds=RETRY_SECONDS)
+
+    def _on_registered(self) -> None:
+        """`registered` is set once jobs that are submitted get the options of the tasks."""
+        declarer = self._declarer
+        if declarer is not None:
+            declarer.registered(self.worker_id)
+        if declarer is None or declarer.tried.is_set() or not declarer.has_options:
+            self.registered.set()
+
+    async def _declare(self) -> None:
+        """The options of the tasks come first, because a schedule takes its defaults from them."""
+        if self._declarer is None:
+            return
+        declaring = asyncio.create_task(self._declarer.run())
+        try:
+            await self._declarer.tried.wait()
+            if self.worker_id is not None:
+                self.registered.set()
+            await self._sync_schedules()
+            await declaring
+        finally:
+            declaring.cancel()
+            await asyncio.wait([declaring])
+
     async def _sync_schedules(self) -> None:
         app = self.app
         if app is None or not (app.schedules or app.reactions or app.templates):
             return
         try:
-            async with Client(  # the app may know another cluster
-                self.nodes, key=self._credentials.key(), retry_seconds=RETRY_SECONDS
-            ) as client:
+            async with self._client() as client:
                 await app.sync_schedules(client)
         except QuorateError as error:
             logger.error("not all that is declared could be stored: %s", error)

@@ -45,6 +45,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/answers/{link}": {"value": "yes"},
     "POST /v1/questions/{question_id}/answer": {"value": "yes"},
     "PATCH /v1/queues/{name}": {"paused": True},
+    "POST /v1/tasks": {"queues": ["default"], "tasks": {"t": {"max_retries": 9}}},
     "PATCH /v1/tasks/{name}": {"paused": True},
     "PUT /v1/limits/{key}": {"concurrency": 1},
     "PUT /v1/limits/{key}/{value}": {"concurrency": 1},

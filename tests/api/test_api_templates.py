@@ -16,7 +16,8 @@ REPORT: dict[str, Any] = {
 async def test_equal_content_is_one_version(api: Api) -> None:
     first = (await api("PUT", "/v1/templates/report", REPORT)).json
     again = {name: REPORT[name] for name in reversed(REPORT)}
-    again["job"] = {"payload": {"day": {"$param": "day"}}, "name": "report"}  # 5 is the default
+    again["job"] = {"payload": {"day": {"$param": "day"}}, "name": "report"}
+    again["job"] |= {"priority": 5, "on_conflict": "return"}  # "return" is the default
     assert (await api("PUT", "/v1/templates/report", again)).json == first
     bad = {**REPORT, "job": {**REPORT["job"], "name": "reprot"}, "reason": "faster"}
     assert (await api("PUT", "/v1/templates/report", bad)).json["active_version"] == 2

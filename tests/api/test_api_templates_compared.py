@@ -48,7 +48,7 @@ async def test_what_code_brings_again_undoes_no_rollback(api: Api) -> None:
     assert await bring(priority=1) == 1  # a worker of the bad release starts again
     assert await bring(priority=2) == 3
     assert await bring() == 1  # the change was taken back in the code
-    digest = digest_of(content_of(TemplateContent(job={"name": "t", "priority": 5})))
+    digest = digest_of(content_of(TemplateContent(job={"name": "t", "on_conflict": "return"})))
     asked: dict[str, Any] = {"digests": {"t": digest, "new": digest}, "source": "declared-in:shop"}
     answer = (await api("POST", "/v1/templates/compare", asked)).json
     assert answer == {"differ": ["new"], "others": []}

@@ -19,7 +19,13 @@ BATCH = msgspec.json.encode([{"name": "t", "payload": {"n": n}} for n in range(1
 
 
 async def measured(
-    folder: Path, path: str, body: bytes, *, has_key: bool = False, is_repeatable: bool = False
+    folder: Path,
+    path: str,
+    body: bytes,
+    *,
+    has_key: bool = False,
+    is_repeatable: bool = False,
+    options: bytes = b"",
 ) -> float:
     """Instructions of the node and its client together."""
     node = FakeNode(folder)
@@ -28,6 +34,10 @@ async def measured(
     served, head = Served(node, runner), []
     await served.acceptor.open("127.0.0.1", 0)
     client = await served.connect()
+    if options:
+        client.send(post(b'{"queues":["default"],"tasks":{"t":%b}}' % options, path="/v1/tasks"))
+        assert (await client.answer())[0] == 200
+        client = await served.connect()
     if has_key:
         client.send(post(b'{"grace_seconds":0}', path="/v1/access/init"))
         head = [f"Authorization: Bearer {(await client.answer())[2]['key']}"]
@@ -70,3 +80,17 @@ async def test_a_job_of_the_client_library_costs_no_more_than_a_plain_one(tmp_pa
     path, body = "/v1/jobs/batch", b"[%b]" % JOB
     sent = await measured(tmp_path / "b", path, body, is_repeatable=True)
     assert sent <= plain
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
+@pytest.mark.parametrize(
+    ("path", "body", "most"),
+    [("/v1/jobs", JOB, 1.08), ("/v1/jobs/batch", BATCH, 1.04)],
+    ids=["one job", "batch"],
+)
+async def test_declared_options_cost_little(
+    tmp_path: Path, path: str, body: bytes, most: float
+) -> None:
+    plain = await measured(tmp_path / "plain", path, body)
+    declared = await measured(tmp_path / "declared", path, body, options=b'{"max_retries":20}')
+    assert declared <= plain * most

@@ -187,6 +187,13 @@ async def tagged_template(caller: Caller) -> Names:
     return tagged.names
 
 
+async def declared_task(caller: Caller) -> Names:
+    name = caller.new_name()
+    declared = {"queues": [caller.queue], "tasks": {name: {"max_retries": 9}}}
+    await caller.must("POST", "/v1/tasks", declared)
+    return {"name": name}
+
+
 def stored(path: str) -> Subject:
     """What a PUT of this path makes."""
 
@@ -235,6 +242,7 @@ ATTEMPT = {"attempt": "{attempt}"}
 MOVE = {"job_id": "{job_id}", **ATTEMPT, "number": 1, "name": "step"}
 ALL = {"filter": {"tag": "all"}}
 LINKED = {"on_failure": JOB, "locks": ["l"], "keys": {"api": "x"}, "description": "d"}
+DECLARED = {"queues": ["{queue}"], "tasks": {"{name}": {"on_failure": {**JOB, "payload": {}}}}}
 FLOW = {"name": "w", "steps": [{"id": "a", **JOB}]}
 FLOWS = (
     {"name": "w", "steps": [{"id": "a", **JOB, "each": ["item"]}]},
@@ -281,6 +289,8 @@ EXAMPLES: dict[str, Example] = {
     ),
     "POST /v1/store/jobs": Example(running_job, {"job_ids": ["{job_id}"]}),
     "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),
+    "POST /v1/tasks": Example(body=DECLARED),
+    "DELETE /v1/tasks/{name}/options": Example(declared_task),
     "POST /v1/workers/release": Example(pool, {"pool": "pool-pooled", "count": 1}),
     "POST /v1/workflows": Example(body=FLOW, variants=FLOWS),
     "POST /v1/workflows/{workflow_id}/retry": Example(failed_workflow),
@@ -380,7 +390,7 @@ def succeeded(answer: Answer) -> bool:
 
 def _filled(value: Any, names: Names) -> Any:
     if isinstance(value, dict):
-        return {key: _filled(inner, names) for key, inner in value.items()}
+        return {_filled(key, names): _filled(inner, names) for key, inner in value.items()}
     if isinstance(value, list):
         return [_filled(inner, names) for inner in value]
     found = isinstance(value, str) and re.fullmatch(r"\{(\w+)\}", value)

@@ -194,6 +194,7 @@ PATH_PARTS = {
     r"^POST /v1/hooks/": "<hook_address>",
     r"/sign-on/": "<sign_on>",
     r"{(\w+)_id}$": r"<\1>",
+    r"/tasks/{name}/options": "<declared_task>",
     r"/(queues|tasks)/": "t",
     r"/v1/(\w+)s/{name}.* {name}$": r"<\1>",
 }
@@ -426,6 +427,11 @@ class Things:
 
     async def alert(self) -> str:
         return await self._put("alerts", EXAMPLES["AlertRequest"][1])
+
+    async def declared_task(self) -> str:
+        declared = {"queues": ["default"], "tasks": {"declared": {"max_retries": 9}}}
+        await self._ask("POST", "/v1/tasks", declared)
+        return "declared"
 
     async def rule(self) -> str:
         return await self._put("rules", EXAMPLES["RuleRequest"][0])

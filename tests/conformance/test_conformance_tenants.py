@@ -57,6 +57,9 @@ FILLED_BY: dict[str, list[Filling]] = {
             _small("limits.breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
         )
     ],
+    "declarations": [
+        Filling("POST /v1/tasks", _small("declarations.Declarations", "rows_max", "rows_share"))
+    ],
     "locks": [Filling("POST /v1/locks/{name}", _small("locks", "LOCKS_MAX", "LOCKS_SHARE"))],
     "checkpoints": [
         Filling("PUT /v1/jobs/{job_id}/checkpoint", {

@@ -39,6 +39,7 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAlert
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
+from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration, row_name
 from cluster.machine.durable.records import AdvanceFunctions
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
@@ -423,6 +424,9 @@ def _alert(state: State, m: Move) -> c.Command:
 
 def _started(state: State, m: Move) -> c.Command:
     name = "ab"[m.a % 2]
+    if m.d == 2:
+        name = row_name("red" * (m.b % 2), name)
+        return PutDeclaration(Declaration(name, b"[]")) if m.c % 3 else DeleteDeclaration(name)
     if m.b % 2:
         rule = Rule(name, "paid:*", b"{}", tenant="red" * (m.d % 2))
         return PutRule(rule) if m.c % 3 else DeleteRule(name)

@@ -28,6 +28,7 @@ from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAl
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.commands import Command
+from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
 from cluster.machine.durable.records import (
     AdvanceFunctions,
@@ -278,6 +279,8 @@ SAMPLES: list[Command] = [
     DeleteHook("code", 4),
     PutRule(Rule("r", "paid:*", b"{}", (Condition("/a", "==", 1),), "red", 1, 2), 3),
     DeleteRule("r", 4),
+    PutDeclaration(Declaration("red.:charge", b"[]", 1, 2), 3),
+    DeleteDeclaration("red.:charge", 4),
     StoreTemplate("report", "0af1", b"{}", "ann", "new", True, 1, "shop"),
     ActivateTemplate("report", 1, "ann", "bad release", 2),
     TagTemplate("report", "golden", 1),

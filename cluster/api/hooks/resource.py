@@ -27,6 +27,7 @@ from cluster.api.hooks.senders import Delivery, Received, Refused, body_id, docu
 from cluster.api.hooks.started import definition_of, request_of, start, starter
 from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
 from cluster.api.http.codec import encode_json
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.notes import said_of
@@ -222,6 +223,7 @@ async def _start(
     if delivery_id:
         digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
         key = RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
+    request = with_defaults(services, request)
     group = group_alone(request, services.clock.now_ms(), services.settings)
     result = await start(services, [group], key, [said_of(request)])
     job_id = ids_of(result)[0]

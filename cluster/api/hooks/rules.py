@@ -23,6 +23,7 @@ from cluster.api.hooks.bodies import lenient_json
 from cluster.api.hooks.started import definition_of, request_of, start, starter
 from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
 from cluster.api.http.codec import encode_json
+from cluster.api.jobs.defaults import confining_queues, with_defaults, with_defaults_within
 from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.labels import check_label
 from cluster.api.jobs.notes import said_of
@@ -83,14 +84,17 @@ async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     said, name, services = call.body, own(call.path("name")), call.services
     table, who = rules(services.raft.state), WHO.get()
     old = table.find(name)
-    require_queue(own(said.job.queue))  # `definition_of` checks the queues of follow-up jobs.
+    if queues := confining_queues(services):
+        said.job = with_defaults(services, said.job, only=("queue",))
+    # `definition_of` checks the queues of follow-up jobs.
+    require_queue(own(said.job.queue or "default"))
     if not who.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_few("rules", name, table.by_name, ADDRESSES_MAX)
     definition = definition_of(services, said.job, f"rule:{shown(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(who.queues) and not who.tenant
-    options = Options(keys_per_queue=is_confined and said.job.key is not None)
+    options = Options(keys_per_queue=is_confined and said.job.key is not None, queues=queues)
     job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
     when = tuple(Condition(each.pointer, each.op, each.value) for each in said.when)
     row = Rule(name, own(check_label(said.event, "/event")), job, when, who.tenant)
@@ -175,8 +179,9 @@ async def start_jobs(
             WHO.set(starter("rule", row.name, row.tenant))
             definition, options = read_stored(row)
             request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
+            request = with_defaults_within(services, request, options.queues)
             if options.keys_per_queue and request.unique_key is not None:
-                request.unique_key = keys_apart(request.queue, request.unique_key)
+                request.unique_key = keys_apart(request.queue or "default", request.unique_key)
             groups.append(group_alone(request, services.clock.now_ms(), services.settings))
             if who.queues and not all(map(who.sees, _queues_of(groups[-1]))):
                 raise ProblemError(

@@ -32,11 +32,13 @@ _fields = msgspec.json.Decoder(dict[str, Raw]).decode
 class Options(Struct, frozen=True, omit_defaults=True):
     """`deduplicate_by` and `headers` belong to hooks, see `HookRequest`. `keys_per_queue` belongs
     to a rule that was stored with a key for some queues: the unique keys of its jobs must not match
-    jobs in other queues."""
+    jobs in other queues. `queues` are the queues of that key: the options that tasks declare must
+    not lead the rule's jobs, or their follow-ups, into others."""
 
     deduplicate_by: DeduplicateBy = "id"
     headers: bool = False
     keys_per_queue: bool = False
+    queues: tuple[str, ...] = ()
 
 
 class Stored(NamedTuple):

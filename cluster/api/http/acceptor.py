@@ -41,7 +41,8 @@ from cluster.api.http.plain import answer as plain
 from cluster.api.http.tls import ServerCertificate
 from cluster.api.jobs.alike_answers import AlikeAnswers
 from cluster.api.jobs.archives import NotHereError
-from cluster.api.jobs.few import FewJobs, read_few, submit_few
+from cluster.api.jobs.defaults import has_declarations
+from cluster.api.jobs.few import FewJobs, fill_defaults, read_few, submit_few
 from cluster.api.jobs.lookup import answer_of
 from cluster.api.jobs.many.batch import accepted
 from cluster.api.routing import JSON_HEADERS
@@ -149,7 +150,8 @@ class Acceptor:
         WHO.set(who)
         services = self._services
         try:
-            few = read_few(head, body, services.clock.now_ms(), services.settings)
+            now_ms, declared = services.clock.now_ms(), has_declarations(services)
+            few = read_few(head, body, now_ms, services.settings, needs_given=declared)
         except Exception:
             return False  # the ordinary server runs into it again, and says what it is
         return few is not None and self._submit(who, few, reply)
@@ -169,6 +171,8 @@ class Acceptor:
             return False
         try:
             self._submissions.require(self._services, who, few.size)
+            if few.given is not None and not fill_defaults(self._services, few):
+                return False
             future = submit_few(self._services, few)
         except Exception:
             return False  # nothing was done: the ordinary server refuses it, or waits for room

@@ -17,6 +17,7 @@ from cluster.api.access.queues import apart
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.function_data import with_data_quoted
 from cluster.api.jobs.intake import callback_of, group_alone
 from cluster.api.jobs.links import LOOKS_MAX, with_known_jobs
@@ -95,6 +96,8 @@ async def _command(services: Services, move: wire.Move) -> Call:
     settings = services.settings
     request = _read(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
     require_rules(request.job, "/job")
+    request.job = with_defaults(services, request.job)
+    request.undo = request.undo and with_defaults(services, request.undo)
     group = apart(group_alone(request.job, services.clock.now_ms(), settings))
     admit(services, wanted_by([group]))
     await give_to_tasks(services, [group])

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.actors.proposals.submissions import may_gather
 from cluster.actors.services import Services
@@ -17,6 +18,7 @@ from cluster.api.access.queues import request_key_of
 from cluster.api.errors import ProblemError
 from cluster.api.http.plain import LONE, Head
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.defaults import given_options, has_declarations, spec_with_defaults
 from cluster.api.jobs.intake import decode_job, group_alone, group_jobs
 from cluster.api.jobs.keys import Said, note_jobs, require_notes
 from cluster.api.jobs.many.batch_body import decode_batch
@@ -29,27 +31,33 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.results import Rejected, Submitted
 from cluster.settings import Settings
+from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.references import EXPLICIT
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
 
 UNLIKE_BYTES_MAX = 64 << 10  # of jobs of which each may have to be looked at
-Read = tuple[list[JobGroup], Sequence[Said]]  # what stands beside each job; no group: not for here
+# The groups, the first request of each, and what stands beside each job. No group: not for here.
+Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[Said]]
 
 
 class FewJobs(Struct, array_like=True):
     """All of them are good. `size` is that of the body in bytes, `fingerprint` belongs to the
-    request's key. `notes` stand behind them in the log."""
+    request's key. `notes` stand behind them in the log. `given` names the options that the request
+    of each group sets itself, so that the node can fill in those that its task declares."""
 
     head: Head
     groups: list[JobGroup]
     size: int
     fingerprint: int
     notes: NoteJobs | None = None
+    given: list[frozenset[str]] | None = None
 
 
-def read_few(head: Head, body: bytes, now_ms: int, settings: Settings) -> FewJobs | None:
+def read_few(
+    head: Head, body: bytes, now_ms: int, settings: Settings, *, needs_given: bool = True
+) -> FewJobs | None:
     """None when the body is too long, or a job is bad, linked to others, or has a unique key or
     keys: the ordinary server sees to these. Raises ProblemError for the same reason."""
     if len(body) > settings.request_max_bytes:
@@ -57,7 +65,7 @@ def read_few(head: Head, body: bytes, now_ms: int, settings: Settings) -> FewJob
     if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_markers`
         return None
     read = _lone if head.path == LONE else _batch
-    groups, said = read(body, now_ms, settings)
+    groups, requests, said = read(body, now_ms, settings)
     for each in said:
         if each is not None and not (type(each) is Noted and each.keys is None):
             return None
@@ -68,14 +76,16 @@ def read_few(head: Head, body: bytes, now_ms: int, settings: Settings) -> FewJob
         return None
     is_repeatable = bool(head.request_key)
     fingerprint = fingerprint_of(f"POST {head.path}", body) if is_repeatable else 0
-    return FewJobs(head, groups, len(body), fingerprint, note_jobs(said) if any(said) else None)
+    notes = note_jobs(said) if any(said) else None
+    given = [*map(given_options, requests)] if needs_given else None
+    return FewJobs(head, groups, len(body), fingerprint, notes, given)
 
 
 def _lone(body: bytes, now_ms: int, settings: Settings) -> Read:
     request = decode_job(body, None)
     if request.schedule is not None or request.unique_key is not None or needs_something(request):
-        return [], ()
-    return [group_alone(request, now_ms, settings)], [said_of(request)]
+        return [], (), ()
+    return [group_alone(request, now_ms, settings)], [request], [said_of(request)]
 
 
 def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
@@ -83,8 +93,22 @@ def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
     grouping = group_jobs(items, now_ms, settings)
     grouped = at_once(grouping) if len(body) <= UNLIKE_BYTES_MAX else at_once_if_short(grouping)
     if grouped is None or grouped.errors:
-        return [], ()
-    return grouped.groups, [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
+        return [], (), ()
+    said = [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
+    return grouped.groups, grouped.heads, said
+
+
+def fill_defaults(services: Services, few: FewJobs) -> bool:
+    """Gives the jobs the options that their tasks declare. False: the ordinary server must do it.
+    Raises KeyMissing."""
+    if few.given is None or not has_declarations(services):
+        return True
+    for place, (group, given) in enumerate(zip(few.groups, few.given, strict=True)):
+        spec = spec_with_defaults(services, group.spec, given)
+        if spec is None:
+            return False
+        few.groups[place] = replace(group, spec=spec)
+    return True
 
 
 def submit_few(services: Services, few: FewJobs) -> Submitting:

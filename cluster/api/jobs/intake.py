@@ -44,7 +44,13 @@ from cluster.machine.model import JobSpec, RetrySpec
 from cluster.machine.time.shift import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, RetryRequest
+from quorate.wire.parsing.job_fields import (
+    BUILT_IN_OPTIONS,
+    TAGS_MAX,
+    CallbackRequest,
+    LaterRequest,
+    RetryRequest,
+)
 from quorate.wire.parsing.nesting import NESTED_MAX, SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.origins import with_origin
 from quorate.wire.parsing.payload import ABSENT, NULL, given
@@ -69,6 +75,8 @@ ON_CONFLICT = {
 BYTES_AT_ONCE, GROUP_COSTS_BYTES, PRIORITY_COSTS_BYTES = 64 << 10, 1 << 10, 64
 decode_job = BodyDecoder(JobRequest, optional=False).decode
 DEFAULT_RETRY = RetrySpec()
+DEFAULT_PRIORITY: int = BUILT_IN_OPTIONS["priority"]
+DEFAULT_RETRIES: int = BUILT_IN_OPTIONS["max_retries"]
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 Definition = JobRequest | ScheduleRequest | LaterRequest
@@ -87,7 +95,9 @@ def instant_ms(instant: datetime, pointer: str) -> int:
     return epoch_ms
 
 
-def priority_of(value: int | str) -> int:
+def priority_of(value: int | str | UnsetType | None) -> int:
+    if value is UNSET or value is None:
+        return DEFAULT_PRIORITY
     return value if isinstance(value, int) else PRIORITIES[value]
 
 
@@ -155,12 +165,12 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
     timeout_seconds = request.timeout_seconds
     if timeout_seconds is None:
         timeout_seconds = settings.job_timeout_seconds
-    queue = request.queue
+    queue, retries = request.queue, request.max_retries
     return JobSpec(
         name_of(request),
-        own(queue if queue == "default" else check_label(queue, "/queue")),
+        own("default" if queue is UNSET else check_label(queue, "/queue")),
         priority_of(request.priority),
-        request.max_retries,
+        DEFAULT_RETRIES if retries is UNSET else retries,
         DEFAULT_RETRY if request.retry is None else retry_of(request.retry),
         ms(timeout_seconds),
         (tags_of(request) if request.tags or request.command is not None else ()) + maker_tag(),
@@ -375,6 +385,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 priorities = None
                 head, payloads, keys = request, group.payloads, group.unique_keys
                 grouped.groups.append(group)
+                grouped.heads.append(request)
         text = ABSENT if payload is UNSET else bytes(payload)
         if text == ABSENT and payload is not UNSET:
             text = NULL
@@ -415,7 +426,7 @@ def _group_alike(
     try:
         group = _group_of_plain(head, now_ms, settings)
         group.payloads.extend(payloads)
-        grouped.groups, grouped.accepted = [group], places
+        grouped.groups, grouped.heads, grouped.accepted = [group], [head], places
     except ProblemError as error:
         grouped.errors = dict.fromkeys(places, error)
     return grouped

@@ -20,6 +20,7 @@ from cluster.api.http.client_left import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.archives import DoneError, NotHereError
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import (
     check_payload,
     group_alone,
@@ -103,6 +104,7 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
     if request.schedule is not None:
         return await resource.create_from_job(call, request, key)
     try:
+        request = with_defaults(services, request)
         group = group_alone(request, services.clock.now_ms(), services.settings)
         result = await submit(services, [group], key, [said_of(request)])
     except ProblemError as problem:

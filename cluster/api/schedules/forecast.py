@@ -158,7 +158,7 @@ async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
     view = find(services, call.path("schedule_id"))
     kind = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, kind, call.services.clock)
-    request = named(changed_request(view, fields), view.id)
+    request = named(changed_request(services, view, fields), view.id)
     command = await draft(services, request, view.id, view)
     return await _diff(call, view, command)
 

@@ -19,6 +19,7 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.errors import refusal
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.http.idempotency import REPLAYED
+from cluster.api.jobs.defaults import declared_since, with_defaults
 from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import beginning, fitting_answers
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, RequestKey, propose, request_key
@@ -36,6 +37,7 @@ from cluster.api.schedules.storing import (
     ETAG,
     IF_MATCH,
     Stored,
+    as_first_stored,
     changed_request,
     condition_of,
     create,
@@ -115,7 +117,7 @@ async def put(
         return known, True
     if not schedule_id and (WHO.get().tenant or needs_final_id(plan_of(request, 0))):
         schedule_id = own("k-" + secrets.token_hex(9))
-    created = await create(services, request, schedule_id)
+    created = await create(services, with_defaults(services, request), schedule_id)
     if isinstance(created, ScheduleView):
         return created, False
     if created is not Rejected.CONFLICT:
@@ -133,7 +135,9 @@ async def _made_before(
     existing = known(services, schedule_id)
     if existing is None:
         return None
-    command = await draft(services, request, schedule_id, existing)
+    command = await draft(services, with_defaults(services, request), schedule_id, existing)
+    if not same(existing, command) and declared_since(services, request, existing.created_ms):
+        command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
     return existing if same(existing, command) else None
 
 
@@ -201,7 +205,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
         raise refuse(
             "/id", f"{schedule_id!r:.130} is no id of a schedule: write {SCHEDULE_ID_RULE}"
         )
-    request = named(call.body, schedule_id)
+    request = with_defaults(call.services, named(call.body, schedule_id))
     condition = condition_of(call.request)
     return _changed(await update(call.services, schedule_id, lambda _: request, condition))
 
@@ -228,7 +232,7 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
 
     def build(before: ScheduleView | None) -> wire.ScheduleRequest:
         view = before or find(call.services, schedule_id)
-        return named(changed_request(view, fields), schedule_id)
+        return named(changed_request(call.services, view, fields), schedule_id)
 
     return _changed(await update(call.services, schedule_id, build, condition_of(call.request)))
 

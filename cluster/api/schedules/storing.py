@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -26,6 +26,7 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import room_for_schedule
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.codec import BodyDecoder, encode_json
+from cluster.api.jobs.defaults import FOLLOW_UPS, OPTIONS, given_options, with_defaults
 from cluster.api.jobs.intake import BY_ADDRESS, definition_payload, instant_ms, ms, spec_of
 from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.submission import propose
@@ -342,8 +343,28 @@ def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleReque
     return request
 
 
-def changed_request(view: ScheduleView, fields: dict[str, Raw]) -> wire.ScheduleRequest:
-    """The stored definition with some fields changed; null takes a field back to its default."""
+def as_first_stored(request: wire.ScheduleRequest, view: ScheduleView) -> wire.ScheduleRequest:
+    """A repeated request with the job options that it leaves out taken from the stored schedule,
+    which got them from a declaration that has changed since."""
+    stored = _decode_request.decode_json(encode_json(definition_of(view)))
+    first: wire.ScheduleRequest = _with_omitted(request, stored)
+    return first
+
+
+def _with_omitted(request: Any, stored: Any) -> Any:
+    given = given_options(request)
+    changes = {name: getattr(stored, name) for name in OPTIONS if name not in given}
+    for name in given.intersection(FOLLOW_UPS):
+        if getattr(stored, name) is not None:
+            changes[name] = _with_omitted(getattr(request, name), getattr(stored, name))
+    return msgspec.structs.replace(request, **changes)
+
+
+def changed_request(
+    services: Services, view: ScheduleView, fields: dict[str, Raw]
+) -> wire.ScheduleRequest:
+    """The stored definition with some fields changed. Null takes a field back to its default, which
+    is the option that the task declares, if there is one."""
     unknown = next((name for name in fields if name not in KNOWN), None)
     if unknown is not None:
         fields = {unknown: fields[unknown]}  # refused anyway; there may be many
@@ -368,7 +389,7 @@ def changed_request(view: ScheduleView, fields: dict[str, Raw]) -> wire.Schedule
     request = _decode_request.decode_json(encode_json(stored))
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
-    return request
+    return with_defaults(services, request, only=fields.keys())
 
 
 def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:

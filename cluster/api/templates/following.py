@@ -20,6 +20,7 @@ from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.key_texts import shown_key, stored_key
 from cluster.api.jobs.lookup import kinds_of, live_ids
 from cluster.api.jobs.submission import propose
@@ -211,7 +212,7 @@ class Following:
 
     def _remade(self, job_id: int, job: Made, specs: dict[JobSpec, int], now_ms: int) -> Remade:
         before = plain(self._services, job.payload)
-        shape = self._remaking(job.spec).job(job, before, now_ms, self._services.settings)
+        shape = self._remaking(job.spec).job(job, before, now_ms, self._services)
         spec = self._specs.get((shape.spec, job.spec))
         if spec is None:
             spec = self._specs[shape.spec, job.spec] = _moved(shape.spec, job.spec)
@@ -270,6 +271,7 @@ class Following:
         try:
             said = decode_value(encode_json(definition_of(opened(self._services, view))))
             request = self._remaking(view.spec).schedule(said, self._services.settings)
+            request = with_defaults(self._services, request)
             await update(self._services, view.id, lambda _: request, Condition(view.version, True))
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:

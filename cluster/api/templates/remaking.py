@@ -10,8 +10,10 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET
 
+from cluster.actors.services import Services
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import encode_json
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import PRIORITIES, check_payload, group_alone
 from cluster.api.jobs.notes import notes_of
 from cluster.api.jobs.placement import keys_of
@@ -82,9 +84,9 @@ class Way:
         """The request. Raises Unfit, and ProblemError."""
         return filled_request(self._content, self._values(said), self._versions.names[1], settings)
 
-    def job(self, said: dict[str, Any], now_ms: int, settings: Settings) -> Shape:
+    def job(self, said: dict[str, Any], now_ms: int, services: Services) -> Shape:
         """Raises Unfit, and ProblemError."""
-        given = self._values(said)
+        given, settings = self._values(said), services.settings
         if self._payload is not None:
             values = values_of(self._content.parameters, given)
             beside = encode_json([values[name] for name in self._beside])
@@ -95,7 +97,7 @@ class Way:
                 check_payload(payload, settings)
                 if TEXT not in payload:  # references to secrets are spelled by `made`
                     return known._replace(payload=payload)
-        request: JobRequest = decoded("job", self.made(said, settings))
+        request: JobRequest = with_defaults(services, decoded("job", self.made(said, settings)))
         group = group_alone(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
         shape = Shape(group.spec, group.payloads[0], keys_of(request), notes)
@@ -148,9 +150,9 @@ class Remaking:
         self._job = Way(versions, "job", before, after)
         self._schedule = Way(versions, kind, *trees) if kind == "schedule" else None
 
-    def job(self, made: Made, payload: bytes, now_ms: int, settings: Settings) -> Shape:
+    def job(self, made: Made, payload: bytes, now_ms: int, services: Services) -> Shape:
         """Raises Unfit, and ProblemError."""
-        return self._job.job(_said(made, payload), now_ms, settings)
+        return self._job.job(_said(made, payload), now_ms, services)
 
     def schedule(self, said: dict[str, Any], settings: Settings) -> Any:
         """The request for one with this definition. Raises the same."""

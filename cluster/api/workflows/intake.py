@@ -23,7 +23,7 @@ from cluster.api.jobs.intake import (
 )
 from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.needs import needs_of
-from cluster.api.workflows.nested import Laid, lay_out
+from cluster.api.workflows.nested import Fill, Laid, lay_out
 from cluster.machine.base.steps import Steps
 from cluster.machine.model import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
@@ -51,11 +51,13 @@ EDGES_MAX = 10_000
 _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
 
-def plans_of(request: WorkflowRequest, settings: Settings) -> Steps[tuple[StepPlan, ...]]:
-    """The steps, each behind those that it waits for. Others may run where it yields. Raises
-    ProblemError."""
+def plans_of(
+    request: WorkflowRequest, settings: Settings, fill: Fill | None = None
+) -> Steps[tuple[StepPlan, ...]]:
+    """The steps, each behind those that it waits for. `fill` adds the options that their tasks
+    declare. Others may run where it yields. Raises ProblemError."""
     check_label(request.name, "/name")
-    laid = yield from lay_out(request)
+    laid = yield from lay_out(request, fill)
     try:
         plans = yield from _plans(laid, settings)
     except ProblemError as problem:
@@ -249,7 +251,7 @@ def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, 
     wait = request.wait_for
     assert wait is not None
     event = "" if wait.event is None else own(check_label(wait.event, "/wait_for/event"))
-    queue = own(request.queue)
+    queue = own(request.queue or "default")
     require_queue(queue)
     until_ms = 0 if wait.until is None else max(instant_ms(wait.until, "/wait_for/until"), 1)
     limit_ms = ms(wait.timeout_seconds or wait.seconds or 0)

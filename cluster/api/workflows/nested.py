@@ -8,8 +8,8 @@ ends as they did. So cancellations, retries and undos need to know nothing of it
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from quorate.wire.workflows import AfterRequest, StepRequest, UndoRequest, Workf
 
 _NAMED = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
 Job = TypeVar("Job", StepRequest, UndoRequest)
+Fill = Callable[[Any], Any]  # adds the options that its task declares to a step or an undo
 
 
 class Laid(NamedTuple):
@@ -35,11 +36,11 @@ class Laid(NamedTuple):
     is_whole: bool = False
 
 
-def lay_out(request: WorkflowRequest) -> Steps[list[Laid]]:
+def lay_out(request: WorkflowRequest, fill: Fill | None = None) -> Steps[list[Laid]]:
     """All steps with what they inherit. Others may run where it yields, as hundreds of workflows
     inside of each other take a second. Raises ProblemError."""
     laid: list[Laid] = []
-    for each in _steps(request.steps, "/steps", "", {}, request):
+    for each in _steps(request.steps, "/steps", "", {}, request, fill):
         laid.append(each)
         if len(laid) > STEPS_MAX:
             raise refuse("/steps", f"with those inside of others these are over {STEPS_MAX} steps")
@@ -53,6 +54,7 @@ def _steps(
     prefix: str,
     outer: Mapping[str, str],
     owner: WorkflowRequest | StepRequest,
+    fill: Fill | None,
 ) -> Iterator[Laid]:
     own = {step.id: prefix + step.id for step in steps}
     known = {**outer, **own}
@@ -67,36 +69,38 @@ def _steps(
         if payload is not UNSET:
             payload = Raw(_NAMED.sub(lambda found: _with_new_name(found, known), bytes(payload)))
         step = replace(
-            _with_inherited(given, owner),
+            _with_inherited(given, owner, fill),
             id=own[given.id],
             after=after,
             each=each,
             payload=payload,
-            undo=None if given.undo is None else _with_inherited(given.undo, owner),
+            undo=None if given.undo is None else _with_inherited(given.undo, owner, fill),
         )
         if step.workflow is None:
             yield Laid(step, given.id, at)
             continue
         if prefix.count(".") >= NESTED_MAX:
             raise refuse(at, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed")
-        yield from _inside(step, given.id, at, known)
+        yield from _inside(step, given.id, at, known, fill)
 
 
-def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest) -> Job:
-    """With priority and keys of the workflow that it belongs to; its own come first."""
-    return replace(
-        job,
-        priority=owner.priority if job.priority is None else job.priority,
-        keys={**(owner.keys or {}), **(job.keys or {})} or None,
-    )
+def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Fill | None) -> Job:
+    """With priority and keys of the workflow that it belongs to; its own come first. The workflow's
+    priority and keys win over those that the task declares."""
+    own_keys = job.keys or {}
+    if job.priority is None and owner.priority is not UNSET:
+        job = replace(job, priority=owner.priority)
+    if fill is not None:
+        job = fill(job)
+    return replace(job, keys={**(job.keys or {}), **(owner.keys or {}), **own_keys} or None)
 
 
 def _inside(
-    whole: StepRequest, own_id: str, pointer: str, known: Mapping[str, str]
+    whole: StepRequest, own_id: str, pointer: str, known: Mapping[str, str], fill: Fill | None
 ) -> Iterator[Laid]:
     assert whole.workflow is not None
     inner, prefix = whole.workflow, f"{whole.id}."
-    for each in _steps(inner, f"{pointer}/workflow", prefix, known, whole):
+    for each in _steps(inner, f"{pointer}/workflow", prefix, known, whole, fill):
         step = each.step
         if step.after or _source(step):
             yield each

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -20,6 +21,7 @@ from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.client_left import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.links import require_links
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, find_job
@@ -76,7 +78,8 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     require_links(services)
     key = request_key(call.request, call.raw, services)
     quote_event_data(services, request)
-    plans = await Slices(services.clock).run(plans_of(request, services.settings))
+    fill = partial(with_defaults, services)
+    plans = await Slices(services.clock).run(plans_of(request, services.settings, fill))
     require_judged(services, request, plans)
     command = SubmitWorkflow(
         request.name, plans, key_known_as(request.key or ""), *key,

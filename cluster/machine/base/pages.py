@@ -8,6 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from cluster.machine.base.ordered import PORTION, Search, names_after, settle
+from cluster.machine.declarations import declarations
 from cluster.machine.limits.table import Subject
 
 if TYPE_CHECKING:
@@ -47,8 +48,8 @@ def known_queues(
 def known_tasks(
     state: State, after: str, limit: int, beginnings: Collection[str] = ("",)
 ) -> Search[list[str]]:
-    """The names of tasks that are paused or limited, in order, those after another one."""
-    tables = state.tables.controls.tasks, state.tables.limits.tasks
+    """The names of tasks that are paused, limited or declared, in order, after another one."""
+    tables = state.tables.controls.tasks, state.tables.limits.tasks, declarations(state).tasks
     return names_after(tables, after, limit, beginnings)
 
 

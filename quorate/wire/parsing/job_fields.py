@@ -57,6 +57,17 @@ Retries = Annotated[
     Annotated[int, Meta(ge=0, le=100)],
     Meta(description="Further attempts after the first one fails."),
 ]
+# A request that leaves one of these out gets the option that its task declares, or else this one.
+BUILT_IN_OPTIONS: dict[str, Any] = {"queue": "default", "priority": 5, "max_retries": 3}
+JobQueue = Annotated[
+    QueueName | UnsetType, Meta(description="Left out: as the task declares, or else `default`.")
+]
+JobPriority = Annotated[
+    Priority | UnsetType, Meta(description="Left out: as the task declares, or else 5.")
+]
+JobRetries = Annotated[
+    Retries | UnsetType, Meta(description="Left out: as the task declares, or else 3.")
+]
 CommandLine = Annotated[
     Annotated[str, Meta(min_length=1)] | Annotated[list[str], Meta(min_length=1)],
     Meta(description="Shorthand: a shell line or an argument list; runs as task `command`."),
@@ -190,10 +201,10 @@ class LaterRequest(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
 
     name: TaskName | UnsetType = UNSET
     payload: Payload = UNSET
-    queue: QueueName = "default"
-    priority: Priority = 5
+    queue: JobQueue = UNSET
+    priority: JobPriority = UNSET
     command: CommandLine | None = None
-    max_retries: Retries = 3
+    max_retries: JobRetries = UNSET
     retry: RetryRequest | None = None
     timeout_seconds: Timeout | None = None
     queue_timeout_seconds: QueueTimeout | None = None

@@ -28,12 +28,13 @@ SEPARATOR = b"\n"  # in few payloads, as most are written without blanks
 
 class Grouped:
     """A batch, cut into groups of like jobs; `accepted` are the positions of the good ones. `keys`
-    are by position."""
+    are by position. If there are no errors, `heads` has the first request of each group."""
 
-    __slots__ = ("accepted", "errors", "groups", "keys")
+    __slots__ = ("accepted", "errors", "groups", "heads", "keys")
 
     def __init__(self) -> None:
         self.groups: list[JobGroup] = []
+        self.heads: list[JobRequest] = []
         self.accepted: Sequence[int] = ()
         self.errors: dict[int, ProblemError] = {}
         self.keys: dict[int, Said] = {}

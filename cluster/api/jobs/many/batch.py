@@ -18,6 +18,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import refusals, wanted_by
+from cluster.api.jobs.defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.keys import Said
 from cluster.api.jobs.links import UnknownJobs
@@ -87,6 +88,8 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
     kind = request.headers.get("Content-Type")
     items, pointer = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(services)))
     check_count(len(items), pointer)
+    if has_declarations(services):
+        items = await slices.run(batch_with_defaults(services, items))
     grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
     full = await slices.run(_refuse_overflow(services, grouped))
     warnings: list[str] = []
