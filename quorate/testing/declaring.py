@@ -2,18 +2,41 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ..application import declared
+from ..errors import QuorateError
+from ..wire.tasks import TaskOptions
+from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
 
 if TYPE_CHECKING:
     from ..app import Scheduler
     from ..client import Client
 
+logger = logging.getLogger("quorate.testing")
+
 
 async def declare(app: Scheduler, client: Client) -> None:
-    """Declared schedules are left out, so that they never add jobs to an unrelated test."""
+    """A declaration that is refused is logged, as in a worker. Declared schedules are left out, so
+    that they never add jobs to an unrelated test."""
+    options: list[tuple[str, TaskOptions]] = []
+    for name, task in app.tasks.items():
+        try:
+            if (found := options_of(task)) != NO_OPTIONS:
+                options.append((name, found))
+        except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
+            logger.error("the options of task %s cannot be declared: %s", name, error)
+    for start in range(0, len(options), TASKS_AT_ONCE):
+        some = dict(options[start : start + TASKS_AT_ONCE])
+        for refused in (await client.task_names.declare(some, queues=["*"])).refused:
+            logger.warning("%s", refused.detail)
     for reaction in app.reactions:
-        rule = reaction.rule()
-        await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
+        try:
+            rule = reaction.rule()
+            await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
+        except QuorateError as error:
+            logger.error("rule %s is not stored: %s", reaction.name, error)
     await declared._bring_templates(app, client)

@@ -174,7 +174,10 @@ async def on(request: pytest.FixtureRequest) -> AsyncIterator[Backend]:
             await client.queues.resume("default")
 
         await shop.app.sync_schedules()
-        async with Worker(shop.app, slots=1, grace=0, labels={"zone": "eu"}):
+        async with Worker(shop.app, slots=1, grace=0, labels={"zone": "eu"}) as worker:
+            await worker.registered.wait()
+            assert worker._declarer is not None
+            await worker._declarer.tried.wait()
             yield Backend(*shop, paused, asyncio.sleep)
         await shop.app.close()
 
@@ -433,6 +436,11 @@ async def test_a_function_gets_the_events_since_its_submission_and_keeps_its_ste
 async def test_an_event_starts_the_jobs_of_declared_rules(on: Backend) -> None:
     (job_id,) = (await on.app.client.events.send("order:7", {"sum": 1})).job_ids
     assert await on.app.handle(job_id).result() == ["order:7", {"sum": 1}]
+
+
+async def test_declared_options_apply_to_a_job_that_is_submitted_over_http(on: Backend) -> None:
+    job = await on.app.client.transport.json("POST", "/v1/jobs", {"name": "approve"})
+    assert job["max_retries"] == 0
 
 
 async def test_bad_input_is_refused_and_creates_no_job(on: Backend) -> None:
