@@ -1,7 +1,7 @@
-"""/v1/tasks: what operators say of all jobs of one name, whatever their queue.
+"""/v1/tasks: the declared options of a task, and the pauses and limits of all its jobs.
 
-A tenant says it of its own jobs. Who belongs to none says it of everybody's, or of those of one
-tenant: `red.charge`, unless some task has that whole name.
+A tenant pauses and limits its own jobs. A key without a tenant does so for everybody's jobs, or for
+those of one tenant: `red.charge`, unless some task has that whole name.
 """
 
 from __future__ import annotations
@@ -37,6 +37,12 @@ from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
 from quorate.wire.queues import QueuePauseRequest, TaskChange
 
 routes = Routes("queues", {"name": Label})
+
+
+class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
+    """`limited`: leave out the tasks that are neither paused nor limited."""
+
+    limited: bool = False
 
 
 def _more(change: wire.NameChange) -> More:
@@ -82,11 +88,16 @@ def task_answer(services: Services, name: str) -> wire.TaskNameView:
 @routes.add(
     "GET", "/v1/tasks", "List the tasks that are paused, limited or declared", need=READ_TENANT
 )
-async def list_tasks(call: Call[None, NamesQuery]) -> Page[wire.TaskNameView]:
+async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
     services = call.services
     tenant = WHO.get().tenant
     beginnings = (named(tenant, ""),) if tenant else ("",)
-    find = partial(pages.known_tasks, services.raft.state, beginnings=beginnings)
+    find = partial(
+        pages.known_tasks,
+        services.raft.state,
+        beginnings=beginnings,
+        only_limited=call.query.limited,
+    )
     answer = partial(task_answer, services)
     return Page(*await page_by_name(services, call.query, find, str, answer))
 

@@ -77,7 +77,7 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "checkins": Noun("work that runs elsewhere, and tells when it has run", "checkins"),
     "hooks": Noun("webhooks of others that start jobs", "hooks"),
     "queues": Noun("what waits in queues; pause, limit and empty them", "queues"),
-    "tasks": Noun("names of tasks that are paused or limited in all queues", "queues", "add_tasks"),
+    "tasks": Noun("the declared options, pauses and limits of tasks", "queues", "add_tasks"),
     "locks": Noun("names that one owner at a time may have", "locks"),
     "limits": Noun("how many jobs run or start for each customer, API ...", "limits"),
     "dlq": Noun("jobs that failed for good", "jobs.dlq"),

@@ -53,7 +53,7 @@ async def hold(until: str, ctx: Context) -> int:
     return ctx.attempt
 
 
-@app.task(name="drill.fail", max_retries=0)
+@app.task(name="drill.fail")
 async def fail(value: Any, ctx: Context) -> None:
     """A job that is beyond help: it becomes a dead letter."""
     note("begin", ctx.job_id, ctx.attempt)

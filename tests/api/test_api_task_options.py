@@ -251,6 +251,7 @@ async def test_tasks_without_options_store_nothing_and_options_can_be_forgotten(
     assert (await api("DELETE", "/v1/tasks/t/options")).code == "unknown_declaration"
     await declare(api, SIMPLE)
     assert (await api.get("/v1/tasks/t"))["default_queue"] == "mail"
+    assert (await api.get("/v1/tasks?limited=true"))["items"] == []
     assert (await api("DELETE", "/v1/tasks/t/options")).status == 204
     assert (await api.get("/v1/tasks"))["items"] == []
     assert part(await job_of(api)) == BUILT_IN

@@ -46,10 +46,16 @@ def known_queues(
 
 
 def known_tasks(
-    state: State, after: str, limit: int, beginnings: Collection[str] = ("",)
+    state: State,
+    after: str,
+    limit: int,
+    beginnings: Collection[str] = ("",),
+    *,
+    only_limited: bool = False,
 ) -> Search[list[str]]:
     """The names of tasks that are paused, limited or declared, in order, after another one."""
-    tables = state.tables.controls.tasks, state.tables.limits.tasks, declarations(state).tasks
+    limited = state.tables.controls.tasks, state.tables.limits.tasks
+    tables = limited if only_limited else (*limited, declarations(state).tasks)
     return names_after(tables, after, limit, beginnings)
 
 

@@ -18,7 +18,7 @@ const nameOf = (each) => (each.key ? `${each.key}: ${each.value ?? "each"}` : ea
 
 /** Tasks and keys of which anything is said. */
 export function useLimits(everyMs = EVERY_MS) {
-  const tasks = usePoll(`/v1/tasks?${query({ limit: 500 })}`, everyMs);
+  const tasks = usePoll(`/v1/tasks?${query({ limit: 500, limited: true })}`, everyMs);
   const keys = usePoll(`/v1/limits?${query({ limit: 500 })}`, everyMs);
   const data = (tasks.data || keys.data) && { items: [...(tasks.data?.items || []), ...(keys.data?.items || [])] };
   const look = () => [tasks, keys].map((poll) => poll.look());
