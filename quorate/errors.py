@@ -226,6 +226,12 @@ class NonRetryable(QuorateError):
     code = "non_retryable"
 
 
+class FieldNotSaved(NonRetryable, AttributeError):
+    """The code read a field of a step's error that could not be saved with the error."""
+
+    code = "field_not_saved"
+
+
 class TooManyWaiting(JobFailed, NonRetryable):
     """The job got no slot, as jobs that wait for others hold all of them. Who waited for it fails
     at once, and so do those that wait for that one: else each would be tried again."""

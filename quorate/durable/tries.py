@@ -77,7 +77,8 @@ class Tries:
             most = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
         if is_final or (is_counted and self._count > most):
-            return Said("failed", self._key, raised.told(error), began, self.seconds)
+            saved = raised.told(error, names.shown(self._key))
+            return Said("failed", self._key, saved, began, self.seconds)
         message, kind = text_of(error), type_name(error)
         self._context.log(
             f"step {names.shown(self._key)} "
