@@ -31,6 +31,7 @@ from .wire.limits import LimitView
 from .wire.locks import LockView
 from .wire.many_jobs import ItemResult
 from .wire.overload import OverloadView
+from .wire.parsing.job_fields import TaskOptions
 from .wire.questions import QuestionView
 from .wire.queues import PurgedQueue, QueueView
 from .wire.report import By, Order, ReportAnswer, ReportRow, Span
@@ -39,7 +40,7 @@ from .wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange
 from .wire.secrets import SecretView
 from .wire.sign_on import SignOn, SignOnView
 from .wire.started import EventName, StartedRequest
-from .wire.tasks import DeclareAnswer, TaskNameView, TaskOptions
+from .wire.tasks import DeclareAnswer, TaskNameView
 from .wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
 from .wire.tenants import Quotas, TenantView
 from .wire.undo import TakeBackAnswer, UndoableView

@@ -44,13 +44,13 @@ from cluster.machine.declarations import (
 from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Rejected
 from quorate.wire import tasks as wire
-from quorate.wire.parsing.job_fields import CallbackRequest
+from quorate.wire.parsing.job_fields import CallbackRequest, TaskOptions
 from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
 
 routes = Routes("workers")
 
 TASKS_AT_ONCE = 50
-NO_OPTIONS = wire.TaskOptions()
+NO_OPTIONS = TaskOptions()
 _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
@@ -72,7 +72,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
     require_level(services.raft.feature_level, ISOLATION, "declared options of tasks need")
     queues = _by_tenant(services, request.queues)
     slices, refused = Slices(services.clock), list[wire.NotDeclared]()
-    tasks: dict[str, wire.TaskOptions] = {}
+    tasks: dict[str, TaskOptions] = {}
     for task, options in request.tasks.items():
         tasks[task] = _checked(services, request, task, options, refused)
         await slices.step()
@@ -134,9 +134,9 @@ def _checked(
     services: Services,
     request: wire.DeclareRequest,
     task: str,
-    options: wire.TaskOptions,
+    options: TaskOptions,
     refused: list[wire.NotDeclared],
-) -> wire.TaskOptions:
+) -> TaskOptions:
     """The options as they are stored. Raises ProblemError if no job could have them."""
     check_label(task, "/tasks")
     if options == NO_OPTIONS:
@@ -203,7 +203,7 @@ def _variant(
     request: wire.DeclareRequest,
     tenant: str,
     queues: tuple[str, ...],
-    options: wire.TaskOptions,
+    options: TaskOptions,
 ) -> Variant:
     who, prefix = WHO.get(), prefix_of(tenant)
     if tenant and not who.tenant:

@@ -8,8 +8,9 @@ from typing import TypeVar
 from msgspec import UNSET, UnsetType
 
 from ..wire.limits import BreakerRequest
+from ..wire.parsing.job_fields import TaskOptions
 from ..wire.queues import PurgedQueue, PurgeQueueRequest, QueueChange, QueuePauseRequest, QueueView
-from ..wire.tasks import DeclareAnswer, DeclareRequest, NameChange, TaskNameView, TaskOptions
+from ..wire.tasks import DeclareAnswer, DeclareRequest, NameChange, TaskNameView
 from .base import MANY_SECONDS, Listed, Paged, Readable
 
 __all__ = ["QueueView", "Queues", "TaskNameView", "TaskNames"]

@@ -9,7 +9,7 @@ import msgspec
 
 from ..application import declared
 from ..errors import QuorateError
-from ..wire.tasks import TaskOptions
+from ..wire.parsing.job_fields import TaskOptions
 from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
 
 if TYPE_CHECKING:

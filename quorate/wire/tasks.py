@@ -9,49 +9,11 @@ from msgspec import UNSET, Meta, UnsetType
 from .base import Answer, Request, Time
 from .limits import BreakerCount, ProbeSeconds
 from .parsing.job_fields import (
-    CallbackRequest,
-    Costs,
-    Description,
-    Keys,
     Label,
-    LockNames,
-    Metadata,
-    Priority,
     QueueName,
-    QueueTimeout,
-    Resources,
-    Retries,
-    RetryRequest,
-    Tags,
-    Timeout,
-    TotalTimeout,
-    WorkerLabels,
+    TaskOptions,
 )
 from .queues import TaskChange
-
-
-class TaskOptions(Request):
-    """The defaults of a task's jobs. The fields are those of POST /v1/jobs."""
-
-    queue: QueueName | None = None
-    priority: Priority | None = None
-    max_retries: Retries | None = None
-    retry: RetryRequest | None = None
-    timeout_seconds: Timeout | None = None
-    queue_timeout_seconds: QueueTimeout | None = None
-    total_timeout_seconds: TotalTimeout | None = None
-    tags: Tags | None = None
-    keys: Keys | None = None
-    costs: Costs | None = None
-    locks: LockNames | None = None
-    resources: Resources | None = None
-    requires: WorkerLabels | None = None
-    avoids: WorkerLabels | None = None
-    prefers: WorkerLabels | None = None
-    description: Description | None = None
-    metadata: Metadata | None = None
-    on_success: CallbackRequest | None = None
-    on_failure: CallbackRequest | None = None
 
 
 class DeclareRequest(Request):

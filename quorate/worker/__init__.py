@@ -36,7 +36,6 @@ from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
 from .bound import application_of, beside, left_out, queues_of, require_sense, tell_tasks
 from .costs import CostReporter
-from .declarations import Declarer
 from .descriptors import Descriptors
 from .failed import ResultsUndelivered, WorkerAborted
 from .leftovers import end_leftovers
@@ -56,6 +55,7 @@ from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from ..app import Scheduler
+    from .declarations import Declarer
 
 logger = logging.getLogger("quorate.worker")
 
@@ -341,6 +341,8 @@ class Worker:
         if self.log_prints:
             keep_prints()
         if self.app is not None:
+            from .declarations import Declarer  # a worker without tasks does not load it
+
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
             release = self.labels.get(RELEASE)

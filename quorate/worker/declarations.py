@@ -14,8 +14,8 @@ from .. import payloads
 from ..application.keyed import COMPUTED
 from ..errors import QuorateError, Unavailable
 from ..requests import option_fields
+from ..wire.parsing.job_fields import TaskOptions
 from ..wire.parsing.releases import RELEASE
-from ..wire.tasks import TaskOptions
 
 if TYPE_CHECKING:
     from ..client import Client

@@ -12,7 +12,7 @@ from quorate.cli import main
 from quorate.errors import QuorateError
 from quorate.resources.queues import TaskNames
 from quorate.testing import local_node
-from quorate.wire.tasks import TaskOptions
+from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.worker import declarations
 from quorate.worker.declarations import Declarer, options_of
 

@@ -39,8 +39,7 @@ from cluster.machine.levels import ISOLATION
 from cluster.machine.model import JobSpec
 from cluster.machine.workers.pools import have_served
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest
-from quorate.wire.tasks import TaskOptions
+from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
 
 R = TypeVar("R", bound=JobRequest | LaterRequest)
 

@@ -228,3 +228,27 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
+
+
+class TaskOptions(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """The defaults of a task's jobs. The fields are those of POST /v1/jobs."""
+
+    queue: QueueName | None = None
+    priority: Priority | None = None
+    max_retries: Retries | None = None
+    retry: RetryRequest | None = None
+    timeout_seconds: Timeout | None = None
+    queue_timeout_seconds: QueueTimeout | None = None
+    total_timeout_seconds: TotalTimeout | None = None
+    tags: Tags | None = None
+    keys: Keys | None = None
+    costs: Costs | None = None
+    locks: LockNames | None = None
+    resources: Resources | None = None
+    requires: WorkerLabels | None = None
+    avoids: WorkerLabels | None = None
+    prefers: WorkerLabels | None = None
+    description: Description | None = None
+    metadata: Metadata | None = None
+    on_success: CallbackRequest | None = None
+    on_failure: CallbackRequest | None = None
