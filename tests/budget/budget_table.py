@@ -95,7 +95,7 @@ STEPS = {
     "machine: cancel, pending": about(85.1),
     "machine: launch by a schedule": about(885.9),
     "machine: snapshot, written": about(2.0, 0.25),
-    "machine: snapshot, loaded": about(17.6),
+    "machine: snapshot, loaded": about(20.4, 0.05),
     "timers: insert, within ten seconds": about(68.9),
     "timers: cancel": about(61.9),
     "timers: advance ten seconds, in steps of 10 ms": about(271.7),
