@@ -145,6 +145,7 @@ class Node:
         stood_s = self.vitals.loop.stood_s
         self.leader_watch = LeaderWatch(self.raft, stood_s, settings.election_min_ms)
         self.metrics.add_gauges(self.vitals.gauges)
+        self.metrics.add_gauges(self.raft.step_store.gauges)
         self._measure()
         self.raft.before_restored(self.ready_queues.prepare)
         self.peer_clocks = PeerClockClient(peer_context(settings))
@@ -216,7 +217,7 @@ class Node:
         self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
         on_time = PromptLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
-        self.step_pruner = DeadStepPruner(raft, proposer, StepRoom(lambda: raft.state))
+        self.step_pruner = DeadStepPruner(raft, proposer, StepRoom(lambda: raft.state, settings))
         return Supervisor(
             [
                 self.corrector,
@@ -436,6 +437,7 @@ class Node:
             await asyncio.gather(*self._stopping, return_exceptions=True)
             self.vitals.stop()
             await self.raft.consensus.stop()
+            self.raft.step_store.close()
             await self.history.close()
         except Exception:
             if self.failure is None:

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -29,11 +30,13 @@ from cluster.machine.incarnation.numbers import opening
 from cluster.machine.levels import BASE_LEVEL, OWN, MemberLevels, Support, refusal
 from cluster.machine.results import Rejected
 from cluster.machine.state import State
+from cluster.step_store import StepStore
 
 log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
 EPOCH_RETRY_S = 0.02
+LARGE_STATE_BYTES = 16 << 20  # of step results; above this, old log entries go to disk as well
 
 EntryListener = Callable[[int, int, bytes], None]
 BatchCallback = Callable[[ProposalOutcome, Any], None]
@@ -42,6 +45,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def _report_bug(bug: Exception) -> None:
     log.critical("a reducer raised: this is a bug, please report it", exc_info=bug)
+
+
+def _dispose(state: State) -> None:
+    """Frees a replaced state in small parts, so that other threads get their turns."""
+    state.tables.jobs.clear_slowly()
+    functions = state.tables.functions.by_job
+    while functions:
+        functions.popitem()  # Its scratch files go with the last reference.
 
 
 class RaftState:
@@ -64,7 +75,8 @@ class RaftState:
         self.support = support
         self.feature_level = self.state.level = level
         self._on_fatal = config.on_fatal
-        self._is_refused = False
+        self.step_store = StepStore(config.data_dir, self._on_disk_broken)
+        self._is_refused = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
         self._whole = asyncio.Event()
@@ -178,8 +190,11 @@ class RaftState:
         results, effects = yield from apply_in_steps(self.state, batch)
         if self.state.level != self.feature_level:
             self._take_level()
-            if self._is_refused:
-                return None
+        if self._is_refused:
+            return None
+        functions = self.state.tables.functions
+        if functions.fresh_bytes or functions.freed_bytes:
+            self.step_store.after_entry(functions)
         self._applied_index = index
         for turn in self._listeners.in_turns(effects, at_once=self._whole.is_set()):
             if turn is None:
@@ -226,7 +241,19 @@ class RaftState:
             self._is_refused = True
             self._on_fatal(too_new)
 
+    def has_state_on_disk(self) -> bool:
+        return self.state.tables.functions.large.total > LARGE_STATE_BYTES
+
+    def _on_disk_broken(self, why: str) -> None:
+        """From any thread. If a reducer was reading, this replica now differs from the others, so
+        it applies nothing more and writes no snapshot."""
+        if not self._is_refused:
+            self._is_refused = self._is_broken = True
+            self.consensus.fail_soon(why)
+
     def snapshot(self) -> Iterator[bytes]:
+        if self._is_broken:
+            raise OSError("a scratch file of this node cannot be read")
         return machine_snapshot.dump(self.state)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -234,7 +261,7 @@ class RaftState:
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
         """Builds a state aside, in any thread; the answer puts it in place, on the loop."""
-        state = machine_snapshot.load(chunks, self.support.highest)
+        state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
         prepared = [prepare(state) for prepare in self._preparing]
 
         def adopt() -> Callable[[], None]:
@@ -246,7 +273,7 @@ class RaftState:
                 listener(state)
             if state.level != self.feature_level:
                 self._take_level()
-            return old.tables.jobs.clear_slowly
+            return partial(_dispose, old)
 
         return adopt
 

@@ -148,7 +148,7 @@ class Services:
     )
 
     def __post_init__(self) -> None:
-        self.step_room = StepRoom(lambda: self.raft.state)
+        self.step_room = StepRoom(lambda: self.raft.state, self.settings)
         self.metrics.add_gauges(self.step_room.gauges)
         self.scaling = Scaling(
             self.raft, self.ready, self.registry, self.clock, self.history.totals,

@@ -12,42 +12,79 @@ Nothing here is replicated. Workers learn the decision from the answers to their
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
+from contextlib import suppress
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable import table
 from cluster.machine.durable.table import SHARE
 from cluster.machine.state import State
+from cluster.settings import Settings
 
 NEW_FUNCTIONS_MARK = 13 / 16  # of the limit
 ALL_STEPS_MARK = 15 / 16
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
 ATTEMPTS_PER_SECOND = 100  # that all waiting functions together spend on asking for room
+FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
+DISK_MATTERS_BYTES = 256 << 20  # of all records
+DISK_CHECK_MS = 1_000
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
 
 
 class StepRoom:
-    """Reads the state of one node."""
+    """Reads the state of one node. Two things are limited: the part of the records that is in
+    memory, by the machine, and all their bytes, by the setting `step_results_max_mb`."""
 
-    def __init__(self, state: Callable[[], State]) -> None:
+    def __init__(self, state: Callable[[], State], settings: Settings) -> None:
         self._state = state
+        self._limit_bytes = settings.step_results_max_mb << 20
+        self._folder = settings.data
+        self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
 
-    @property
-    def limit_bytes(self) -> int:
-        return table.BYTES_MAX
+    def share(self, size: int, large: int) -> float:
+        """The part of the cluster's room that records of this size take, if `large` bytes of them
+        are in large values."""
+        in_memory = size - large if self._state().level >= ISOLATION else size
+        return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
 
     def fill(self, tenant: str | None = None) -> float:
+        """As `limit_fill`, or more if the disk is short of space."""
+        return max(self._disk_fill(), self.limit_fill(tenant))
+
+    def limit_fill(self, tenant: str | None = None) -> float:
         """The part of its limit that a tenant has used; without a name, of the fullest tenant. A
         tenant's limit is SHARE times the room that is still free."""
         functions = self._state().tables.functions
-        by_tenant = functions.bytes_of
-        own = max(by_tenant.values(), default=0) if tenant is None else by_tenant[tenant]
-        return (own / SHARE + functions.size_bytes) / self.limit_bytes
+        sizes, large = functions.bytes_of, functions.large
+        fills = (
+            self.share(
+                functions.size_bytes + sizes[name] // SHARE,
+                large.total + large.by_owner.get(name, 0) // SHARE,
+            )
+            for name in (sizes if tenant is None else (tenant,))
+        )
+        return max(fills, default=0.0)
+
+    def _disk_fill(self) -> float:
+        """New functions also wait when the next snapshots might not fit on the disk. The others go
+        on, because only their end gives space back."""
+        state = self._state()
+        size = state.tables.functions.size_bytes
+        if size < DISK_MATTERS_BYTES:
+            return 0.0
+        if abs(state.now_ms - self._free_at_ms) >= DISK_CHECK_MS:
+            with suppress(OSError):
+                self._free_bytes = shutil.disk_usage(self._folder).free
+            self._free_at_ms = state.now_ms
+        return NEW_FUNCTIONS_MARK * min(FREE_DISK_FACTOR * size / max(self._free_bytes, 1), 1.0)
 
     @property
     def is_ample(self) -> bool:
         """A quick check that no tenant can have reached a mark."""
-        used = self._state().tables.functions.size_bytes
-        return used + used / SHARE < NEW_FUNCTIONS_MARK * self.limit_bytes
+        functions = self._state().tables.functions
+        used = self.share(functions.size_bytes, functions.large.total)
+        return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
 
     def pause_seconds(self, job_id: int) -> float:
         """How long this job's function must wait before it asks again. 0: it may start a step."""
@@ -72,7 +109,7 @@ class StepRoom:
         if fill < NEW_FUNCTIONS_MARK:
             return []
         who = "new durable functions wait" if fill < ALL_STEPS_MARK else "no further step starts"
-        return [f"Step results are near their limit for at least one tenant, so {who}. {ADVICE}."]
+        return [f"Step results are near a tenant's limit or the disk's, so {who}. {ADVICE}."]
 
     def gauges(self) -> dict[str, float]:
         return {

@@ -25,6 +25,7 @@ from cluster.actors.services import (
 from cluster.history import HistoryError
 from cluster.machine.nouns import NOUNS
 from cluster.machine.results import Rejected
+from cluster.scratch import ScratchError
 
 PROBLEM_TYPE = "application/problem+json"
 TYPE_PREFIX = "urn:quorate:problem:"
@@ -230,6 +231,8 @@ def refusal(rejected: Rejected, pointer: str | None = None, about: object = None
 
 def problem_of(error: BaseException) -> ProblemError | None:
     """The problem that an exception of the layers below is; None for a bug."""
+    if isinstance(error, ScratchError):  # The node has logged it, and stops.
+        return ProblemError("not_ready", "This node cannot read its disk. Ask another node.")
     if isinstance(error, ProblemError):
         return error
     if isinstance(error, NotLeader):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NamedTuple
 
 from cluster.consensus import (
@@ -17,6 +19,7 @@ from cluster.history import HistoryError
 from cluster.machine import snapshot
 from cluster.machine.state import State
 from cluster.settings import Settings
+from cluster.step_store import StepStore
 
 from .bundle import Bundle
 from .errors import BackupError
@@ -50,13 +53,15 @@ class Restored:
     quiet: bool
 
 
-def load_state(bundle: Bundle) -> tuple[State, int, int]:
-    """(state, index, term). BackupError if this release does not understand it."""
+def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, int, int]:
+    """(state, index, term). BackupError if this release does not understand it. Step results go to
+    `steps`, or else to the system's temporary folder."""
+    spill = (steps or StepStore()).spill_now
     with bundle.open(STATE) as file:
         try:
             _, index, term, chunks = read_copy(file)
-            return snapshot.load(chunks), index, term
-        except (SnapshotFileError, ValueError) as error:
+            return snapshot.load(chunks, spill=spill), index, term
+        except (SnapshotFileError, ValueError, OSError) as error:
             raise BackupError(f"{bundle.path}: {STATE} cannot be loaded: {error}") from error
 
 
@@ -89,15 +94,17 @@ def restore(
     `target` names a later moment that is reached by replaying kept log. Lock tokens will be larger
     than `fence_above`. Raises BackupError; the folder is then as it was."""
     bundle.check()
-    state, index, term = load_state(bundle)
+    steps = StepStore(_scratch_folder(settings.data))
+    state, index, term = load_state(bundle, steps)
     if target is not None:
         check_target(target, index, state.now_ms)
     try:
         with new_folder(settings.data, settings.advertise) as folder:
             past = Past(settings.data / HISTORY_FILE)
             grown = _grow(
-                state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max
-            )
+                state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max,
+                steps,
+            )  # fmt: skip
             if fence_above:
                 state.next_token = max(state.next_token, fence_above + 1)
             bootstrap(
@@ -113,6 +120,12 @@ def restore(
     except (ConsensusStartError, HistoryError, OSError) as error:
         raise BackupError(str(error)) from error
     return _summary(bundle, state, *grown, past.rows)
+
+
+def _scratch_folder(data: Path) -> Path | None:
+    """An existing folder on the disk of the data folder, if one can be written."""
+    nearest = next(each for each in (data.absolute(), *data.absolute().parents) if each.is_dir())
+    return nearest if os.access(nearest, os.W_OK) else None
 
 
 class _Grown(NamedTuple):
@@ -134,6 +147,7 @@ def _grow(
     target: Target | None,
     ids_skipped: int,
     level_max: int,
+    step_store: StepStore,
 ) -> _Grown:
     """Replays the kept log and ends what ran; all that finished on the way goes to the history."""
     entries = 0
@@ -148,6 +162,7 @@ def _grow(
         steps = replay_to_the_end(state, position, cluster_id, target) if target is not None else ()
         for step in steps:
             past.add_effects(step.position, step.effects, state.now_ms)
+            step_store.spill_now(state.tables.functions)
             position, term, entries = step.position, max(term, step.epoch), entries + 1
         running, dead = detach(state, ids_skipped, level_max)
         past.add(position, dead)

@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 
+from cluster.scratch import Scratch
+
 from .checks import check_settings
 from .core import Core
 from .counters import Counters
@@ -37,6 +39,7 @@ from .log.journal import Journal
 from .log.past import open_past
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
+from .log.spilling import LogSpiller
 from .members.change import change_members
 from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.members import NOBODY, MemberList, Standing
@@ -81,6 +84,8 @@ class Consensus:
         self._receiver: SnapshotReceiver | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ticker = Ticker(self._host, self._tick)
+        scratch = Scratch(config.data_dir, self._fail)
+        self._spiller = LogSpiller(scratch, machine)
         self._is_scheduled = False
         self._stopped = False
         self._jobs: set[asyncio.Future[None]] = set()
@@ -125,7 +130,10 @@ class Consensus:
         store = SnapshotStore(storage, folder.snapshots, cluster_id)
 
         def read() -> tuple[Recovered, SnapshotFile | None]:
-            found = read_journal(storage, folder.journal, cluster_id, guards)
+            # The machine is not loaded yet, but a large snapshot tells of a long journal.
+            is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
+            spill = self._spiller.spill_recovered if is_long else None
+            found = read_journal(storage, folder.journal, cluster_id, guards, spill)
             snapshot = choose_snapshot(store, found, guards)
             folder.check_content(found, snapshot)
             return found, snapshot
@@ -419,6 +427,8 @@ class Consensus:
         self.wake()
         if self._snapshotter is not None:
             self._snapshotter.consider()
+        if self._spiller.is_due(core.journal):
+            self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
         if heir := core.space.successor() or core.doubts.successor():
             self._keep(asyncio.ensure_future(give_way(core, self.wake, heir)))
 
@@ -427,6 +437,11 @@ class Consensus:
         self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
         if self._core is not None and not self._stopped:
             self._core.on_durable(batch)
+
+    def fail_soon(self, reason: str) -> None:
+        """For any thread: the machine cannot go on, so this node stops."""
+        if self._loop is not None and not self._stopped:
+            self._loop.call_soon_threadsafe(self._fail, reason)
 
     def _fail(self, reason: str) -> None:
         if self._core is not None:

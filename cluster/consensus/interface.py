@@ -57,6 +57,14 @@ class LoadsAside(Protocol):
         """For any thread; ValueError on malformed content. The answer belongs to the loop."""
 
 
+@runtime_checkable
+class SpillsToDisk(Protocol):
+    """A machine that can keep a part of its state on disk."""
+
+    def has_state_on_disk(self) -> bool:
+        """If so, the log should not hold the same bytes in memory."""
+
+
 class Role(enum.Enum):
     """The part a node plays in the current term."""
 

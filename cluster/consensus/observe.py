@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple, SupportsBytes
+
+from cluster.scratch import Spilled
 
 from .consensus import Consensus
 from .members.members import NOBODY, MemberList
@@ -43,15 +46,27 @@ def applied_members(consensus: Consensus) -> MemberList:
     return core.roster.at(core.engine.applied_index) if core is not None else NOBODY
 
 
-def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, bytes]] | None:
-    """What the machine was given behind the entry `after`, by index; None if that is no longer in
-    memory. Elections and changes of members have an index, too, and are left out."""
+def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, SupportsBytes]] | None:
+    """What the machine was given behind the entry `after`, by index; None if the log no longer has
+    that. Elections and changes of members have an index, too, and are left out. `bytes()` of an
+    entry may read from disk."""
     core, journal = consensus._core, consensus._journal
     if core is None or journal is None or not journal.first_index <= after:
         return None
     count = core.engine.applied_index - after
-    entries = journal.entries(after + 1, journal.log_bytes, count) if count > 0 else []
-    return [(index, command[1:]) for command, index, _ in entries if command[:1] == COMMAND]
+    entries = journal.held_entries(after + 1, journal.log_bytes, count) if count > 0 else []
+    return [
+        (index, _Applied(command))
+        for command, index, _ in entries
+        if isinstance(command, Spilled) or command[:1] == COMMAND
+    ]
+
+
+class _Applied(NamedTuple):
+    command: bytes | Spilled
+
+    def __bytes__(self) -> bytes:
+        return bytes(self.command)[1:]
 
 
 def observe_timer(consensus: Consensus, listener: Callable[[float], None]) -> None:

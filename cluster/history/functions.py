@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from cluster.fast_zlib import compress
-from cluster.machine.durable.records import Function
+from cluster.machine.durable.records import Function, encode_with_values
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
@@ -44,7 +44,6 @@ CREATE INDEX IF NOT EXISTS past_function_finished ON past_function (finished_ms)
 _COLUMNS = "job_id, queue, finished_ms, said"
 _LISTED = "(SELECT value FROM json_each(?))"
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Function).decode
 
 
@@ -58,7 +57,7 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
-        return cls(job_id, queue, finished_ms, compress(_encode(function), PACKING))
+        return cls(job_id, queue, finished_ms, compress(encode_with_values(function), PACKING))
 
     def function(self) -> Function:
         """Raises zlib.error or MsgspecError if the row is damaged."""

@@ -29,6 +29,7 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch
 from cluster.machine.state import State
+from cluster.step_store import StepStore
 
 from .pace import told
 
@@ -153,7 +154,7 @@ def _readers(file: SnapshotFile) -> tuple[Callable[[], State], Callable[[], int]
 
 
 def _load(file: SnapshotFile) -> State:
-    return _read(file, snapshot.load)
+    return _read(file, partial(snapshot.load, spill=StepStore().spill_now))
 
 
 def _digest(file: SnapshotFile) -> int:

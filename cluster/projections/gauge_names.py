@@ -65,6 +65,7 @@ EXPLAINED = {
     "clock_replicated_ahead_seconds": "How far the cluster's time is ahead of this node's clock",
     "clock_releases_differ": "1: members compute schedules with different time zone data",
     "quorate_step_results_bytes": "Bytes that durable functions and their dead letters have saved",
+    "quorate_step_results_disk_bytes": "Bytes of the scratch files that hold step results",
     "quorate_step_results_fill_ratio": "Room for steps that is used; from 1 on, new functions wait",
     "quorate_members_differing": "Members whose state differs from this node's",
     "quorate_feature_level_known": "The highest feature level that this node's release knows",

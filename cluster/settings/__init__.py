@@ -180,6 +180,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Meta(ge=0),
         _help("failed jobs kept for replay in each queue, ten times as many in all; oldest leave"),
     ] = 100_000
+    step_results_max_mb: Annotated[
+        int,
+        Meta(ge=1, le=65_536),
+        _help("MiB that all durable functions may save; near this limit, their steps wait"),
+    ] = 32_768
     clock_jump_seconds: Annotated[
         float,
         Meta(ge=0.5, le=86_400),

@@ -53,9 +53,10 @@ class DeadStepPruner(Actor):
             self.tell("check")
 
     async def receive(self, message: Any) -> None:
-        if self._room.fill() < SCARCE_MARK:
+        if (fill := self._room.limit_fill()) < SCARCE_MARK:
             return
-        while job_ids := self._surplus():
+        limit_bytes = self._raft.state.tables.functions.size_bytes / fill
+        while job_ids := self._surplus(DEAD_SHARE * limit_bytes):
             try:
                 await self._proposer.propose(PurgeDead(job_ids))
             except (NotLeader, OutcomeUnknown, Overloaded):
@@ -67,7 +68,7 @@ class DeadStepPruner(Actor):
                 len(job_ids), ", ".join(map(str, islice(job_ids, 10))),
             )  # fmt: skip
 
-    def _surplus(self) -> list[int]:
+    def _surplus(self, kept_bytes: float) -> list[int]:
         """The next dead letters to drop."""
         tables = self._raft.state.tables
         by_job = tables.functions.by_job
@@ -77,7 +78,7 @@ class DeadStepPruner(Actor):
             row = by_job[job_id]
             rows.setdefault(row.tenant, []).append(row)
             used[row.tenant] += row.size
-        excess, dropped = used.total() - DEAD_SHARE * self._room.limit_bytes, list[int]()
+        excess, dropped = used.total() - kept_bytes, list[int]()
         while excess > 0 and len(dropped) < PURGED_AT_ONCE:
             row = rows[max(used, key=used.__getitem__)].pop()
             used[row.tenant] -= row.size

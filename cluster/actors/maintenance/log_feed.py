@@ -35,7 +35,7 @@ class LogFeed:
         if known is None:
             raise LogGoneError
         self._raft = raft
-        self._known = deque(known)  # the node has them in memory anyway, without their digests
+        self._known = deque(known)  # the node holds them anyway, without their digests
         self._new: deque[bytes] = deque()
         self._new_bytes = 0
         self._news = asyncio.Event()
@@ -81,7 +81,7 @@ class LogFeed:
         while size < TURN_BYTES and (self._known or self._new):
             if self._known:
                 index, entry = self._known.popleft()
-                told.append(record(index, 0, entry))
+                told.append(record(index, 0, bytes(entry)))
             else:
                 told.append(self._new.popleft())
                 self._new_bytes -= len(told[-1])

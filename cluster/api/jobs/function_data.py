@@ -21,8 +21,10 @@ from cluster.actors.slices import Slices
 from cluster.api.access.decryption import plain
 from cluster.api.access.secrets import granted_names
 from cluster.api.jobs.lookup import parse_job_id
+from cluster.machine.base.records import lists_by_weight
 from cluster.machine.durable.records import Record
 from cluster.machine.model import JobSpec
+from cluster.step_store import with_values
 from quorate.wire import durable as wire
 from quorate.wire.parsing import references
 
@@ -69,9 +71,10 @@ async def _in_records(services: Services, job_id: int) -> set[str]:
     if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
         start, names = scan.length, {*scan.names}
     slices = Slices(services.clock)
-    for record in records[start:]:
-        await slices.step()
-        names |= references.mentioned_in(plain(services, record.value))
+    for some in lists_by_weight(records[start:], lambda part: sum([each.size for each in part])):
+        for record in await with_values(some):
+            await slices.step()
+            names |= references.mentioned_in(plain(services, record.value))
     if records and len(names) <= CACHED_NAMES_MAX:
         _scans[job_id] = _Scan(len(records), records[-1], frozenset(names))
         if len(_scans) > CACHED_JOBS_MAX:

@@ -20,6 +20,7 @@ from cluster.machine.durable.cancelling import FORCE_AFTER_MS
 from cluster.machine.durable.records import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
+from cluster.step_store import with_values
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
 from quorate.wire.jobs import TimelineEvent
 
@@ -64,7 +65,7 @@ def first_again(services: Services, row: Function | None, wanted: Any) -> int:
     raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {told}")
 
 
-def steps_for(
+async def steps_for(
     services: Services, row: Function | None, step: Any, queues: tuple[str, str]
 ) -> AdvanceFunctions:
     """What a job in the second queue begins with, like one in the first queue at this step. Raises
@@ -76,7 +77,7 @@ def steps_for(
         raise refuse("/from_step", told)
     if len({*map(tenant_of, queues)}) > 1:
         raise refuse("/queue", "what a function has done stays with its tenant")
-    return AdvanceFunctions(0, [Begin(0, 0, 0, kept)])
+    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(kept)))])
 
 
 def has_left_for_room(view: JobView) -> bool:
@@ -91,11 +92,12 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     """What a function waits for, in words, and until when; 0: for as long as it takes."""
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
+    is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
     if services.step_room.pause_seconds(view.id):
         # Until a job has saved something, nobody knows whether it is a durable function.
         subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
         yield f"{subject} start a step: {NO_ROOM}", 0
-    elif row and view.state == lifecycle.RUNNING and not functions.has_room(row, STEP_BYTES_MAX):
+    elif row and is_running and not functions.has_room(row, STEP_BYTES_MAX, level):
         yield "a large result of its steps would have to wait for room", 0
     if row is None:
         return

@@ -345,7 +345,8 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
     steps = None
     if call.body.from_step is not None:
         row = await function_of(services, view)
-        steps = steps_for(services, row, call.body.from_step, (view.spec.queue, group.spec.queue))
+        queues = view.spec.queue, group.spec.queue
+        steps = await steps_for(services, row, call.body.from_step, queues)
     return await created(
         services, await submit(services, [group], key, [said_again(view, call.body)], steps)
     )

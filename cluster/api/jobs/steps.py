@@ -46,6 +46,7 @@ from cluster.machine.model import RetrySpec
 from cluster.machine.results import PerJob, Rejected
 from cluster.machine.views import JobView
 from cluster.policy.retry import retry_delay_ms
+from cluster.step_store import with_values
 from quorate.wire import durable as wire
 from quorate.wire.parsing.payload import ABSENT
 
@@ -279,23 +280,30 @@ async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
     after = call.query.after
     if call.query.from_step:
         after = max(after, first_again(services, row, call.query.from_step))
+    row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
+    page = await with_values(_page(row, query))
     with as_job(services, view.spec.queue, view.id):  # events have the names that it knows
-        return _answer(services, view, row, replace(call.query, after=after))
+        return _answer(services, view, row, after, page)
+
+
+def _page(row: Function, query: StepsQuery) -> list[Record]:
+    """The records of one answer."""
+    page, size = list[Record](), 0
+    for whole in row.records[query.after :]:
+        record = replace(whole, value=b"") if query.news and whole.kind in STEPS else whole
+        size += record.size
+        if page and (size > ANSWER_BYTES or len(page) == query.limit):
+            break
+        page.append(record)
+    return page
 
 
 def _answer(
-    services: Services, view: JobView, row: Function, query: StepsQuery
+    services: Services, view: JobView, row: Function, after: int, page: list[Record]
 ) -> wire.StepsAnswer:
     tables, now_ms = services.raft.state.tables, services.raft.now_ms
-    after, is_over = query.after, lifecycle.is_finished(view.state)
-    ended, size = list[wire.StepView](), 0
-    for number, whole in enumerate(row.records[after:], after + 1):
-        is_short = query.news and whole.kind in STEPS
-        record = replace(whole, value=b"") if is_short else whole
-        size += record.size
-        if ended and (size > ANSWER_BYTES or len(ended) == query.limit):
-            break
-        ended.append(_ended(record, number, now_ms, is_over=is_over))
+    is_over = lifecycle.is_finished(view.state)
+    ended = [_ended(each, n, now_ms, is_over=is_over) for n, each in enumerate(page, after + 1)]
     last = after + len(ended)
     is_last = last >= len(row.records)
     return wire.StepsAnswer(

@@ -16,11 +16,13 @@ from cluster.consensus.guards import ALL_ON, Guards
 from cluster.consensus.interface import ConsensusStartError, FatalError
 from cluster.consensus.members.members import CONFIG, decode_members
 from cluster.consensus.members.roster import Roster
+from cluster.scratch import Spilled
 
 from . import records
 from .disk import Disk
 from .recovery import Entry, Recovered
 from .segments import Batch
+from .spilling import is_worth_spilling
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,8 +30,20 @@ if TYPE_CHECKING:
 NO_OP = b"\x01"  # the library's command type 1: applied by skipping
 
 
+def _kind_of(command: bytes | Spilled) -> bytes:
+    """The command, or the first byte of a spilled one, which is always for the machine."""
+    return b"\x00" if isinstance(command, Spilled) else command
+
+
+def _read(entry: Entry) -> Entry:
+    return bytes(entry[0]), entry[1], entry[2]
+
+
 class Journal(LibraryJournal):  # type: ignore[misc]
-    """`_log[0]` is the point before the first entry; only its index and term are ever used."""
+    """`_log[0]` is the point before the first entry; only its index and term are ever used.
+
+    The command of an old entry may be a `Spilled` (see `spilling`). `entry_at` and `entries` read
+    it back. The engine, which indexes the list, uses only the index and the term of an entry."""
 
     def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
         self._keeps_hard_state = guards.on("b6_hard_state")
@@ -37,6 +51,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._log: list[Entry] = [(NO_OP, found.base_index, found.base_term), *found.entries]
         self.last_index, self.last_term = self._log[-1][1:]
         self._applied_at_open = applied_index
+        self._spilled_index = 0  # No entry up to here is considered for spilling again.
         self._committed = max(applied_index, found.committed)
         self._first_command = 0  # of this life: what stands before may be another one's beginning
         self._term, self._vote = found.term, found.vote
@@ -51,6 +66,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.durable_index = self.last_index
         self.hard_state_generation = 0
         self.log_bytes = sum(len(entry[0]) for entry in self._log)
+        self.added_bytes = 0  # since the start
         self.grown_bytes = sum(len(e[0]) for e in self._log if e[1] > applied_index)
 
     def attach(self, disk: Disk) -> None:
@@ -59,7 +75,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def watch(self, roster: Roster) -> None:
         """From now on the roster follows this log; what a snapshot covers, it knows already."""
         self._roster = roster
-        for command, index, _ in self._log[1:]:
+        for held, index, _ in self._log[1:]:
+            command = _kind_of(held)
             self._note_first(command, index)
             if index <= self._applied_at_open:
                 continue
@@ -115,6 +132,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._log.append((command, idx, term))
         self.last_index, self.last_term = idx, term
         self.log_bytes += len(command)
+        self.added_bytes += len(command)
         if not self._first_command:
             self._note_first(command, idx)
         if self._roster is None:
@@ -135,6 +153,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._record(records.record(records.TRUNCATE, first, self._log[entryFrom - 1][2]))
         self.log_bytes -= sum(len(entry[0]) for entry in self._log[entryFrom:])
         del self._log[entryFrom:]
+        self._spilled_index = min(self._spilled_index, first - 1)
         self.last_index, self.last_term = self._log[-1][1:]
         if first <= self._first_command:
             self._first_command = 0
@@ -156,7 +175,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._record(records.record(records.RESET, index, term))
         self._log = [(NO_OP, index, term)]
         self.last_index, self.last_term = index, term
-        self.log_bytes = self.grown_bytes = 0
+        self.log_bytes = self.grown_bytes = self._spilled_index = 0
         self._forget_durable_from(0)
         self.durable_index = index  # the snapshot file itself is durable before this is called
 
@@ -193,7 +212,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         anything that stands here."""
         if self._roster is not None and self._roster.life:
             return False
-        return all(entry[0] == NO_OP or entry[0][:1] == CONFIG for entry in self._log[1:])
+        commands = (_kind_of(entry[0]) for entry in self._log[1:])
+        return all(command == NO_OP or command[:1] == CONFIG for command in commands)
 
     def holds(self, entry: Entry) -> bool:
         """Of the point before the first entry only the term is known."""
@@ -202,10 +222,16 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return own is not None and (index == self.first_index or own[0] == command)
 
     def entry_at(self, index: int) -> Entry:
-        return self._log[index - self._log[0][1]]
+        entry = self._log[index - self._log[0][1]]
+        return entry if type(entry[0]) is bytes else _read(entry)
 
     def entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
         """Entries from `first` on: at least one, then as many as fit both bounds."""
+        held = self.held_entries(first, bytes_max, count_max)
+        return [entry if type(entry[0]) is bytes else _read(entry) for entry in held]
+
+    def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
+        """The same without reading from disk: a command may be a `Spilled`."""
         position = first - self._log[0][1]
         size = 0
         for end in range(position, min(len(self._log), position + count_max)):
@@ -219,9 +245,31 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         index, size = applied, 0
         floor = max(self.first_index, applied - entries_max)
         while index > floor and size < bytes_max:
-            size += len(self.entry_at(index)[0])
+            size += len(self._log[index - self.first_index][0])
             index -= 1
         return index
+
+    # Spilling ------------------------------------------------------------------------------
+
+    def old_entries(self, resident_bytes: int) -> list[Entry]:
+        """The entries that can leave memory, if the newest `resident_bytes` of the log stay."""
+        found, size = list[Entry](), 0
+        for entry in reversed(self._log):
+            if entry[1] <= self._spilled_index:
+                break
+            size += len(entry[0])
+            if size > resident_bytes and is_worth_spilling(entry[0]):
+                found.append(entry)
+        return found[::-1]
+
+    def note_spilled(self, entries: list[Entry], commands: list[Spilled]) -> None:
+        """The log may have been cut or trimmed meanwhile. Only an entry that is still the same
+        object is replaced."""
+        for entry, command in zip(entries, commands, strict=True):
+            position = entry[1] - self.first_index
+            if 0 <= position < len(self._log) and self._log[position] is entry:
+                self._log[position] = (command, *entry[1:])  # type: ignore[assignment]
+                self._spilled_index = entry[1]
 
     # Durability ----------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ the cut is a separate step that the caller takes once everything else was found 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -74,15 +75,22 @@ def corrupt(path: Path, offset: int, why: str) -> ConsensusStartError:
 
 
 def read_journal(
-    storage: Storage, folder: Path, cluster: bytes, guards: Guards = ALL_ON
+    storage: Storage,
+    folder: Path,
+    cluster: bytes,
+    guards: Guards = ALL_ON,
+    after_segment: Callable[[Recovered], None] | None = None,
 ) -> Recovered:
-    """Reads every segment in order; ConsensusStartError on anything but a torn tail."""
+    """Reads every segment in order; ConsensusStartError on anything but a torn tail.
+    `after_segment` may move the commands that were read so far out of memory."""
     found = Recovered()
     checked = guards.on("b7_checksums")
     paths = [folder / name for name in storage.list_names(folder) if NAME.fullmatch(name)]
     for path in paths:
         data, is_last = storage.read(path), path == paths[-1]
         read_segment(found, path, data, cluster, is_last=is_last, checked=checked)
+        if after_segment is not None:
+            after_segment(found)
     durable = read_mark(storage, folder)
     if durable >= found.next_batch:
         path, offset = found.cut or (paths[-1] if paths else folder, 0)

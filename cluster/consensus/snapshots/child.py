@@ -11,8 +11,10 @@ import gc
 import os
 import signal
 from collections.abc import Callable
+from itertools import pairwise
 
 from cluster.consensus.interface import SnapshotError
+from cluster.scratch import DESCRIPTORS
 
 MAX_DESCRIPTOR = 65_536
 ERROR_BYTES = 2_000
@@ -57,7 +59,7 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
     """Runs `work` in a forked child and ends it; never returns into the parent's code (B11).
 
     Everything inherited is closed first: the child must not keep the port or the folder's lock when
-    the parent dies.
+    the parent dies. Only scratch files stay open, because they hold a part of the state.
     """
     status = 1
     try:
@@ -65,8 +67,9 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.closerange(3, error_pipe)
-        os.closerange(error_pipe + 1, MAX_DESCRIPTOR)
+        kept = sorted({2, error_pipe, MAX_DESCRIPTOR, *DESCRIPTORS})
+        for before, after in pairwise(kept):
+            os.closerange(max(before + 1, 3), after)
         with contextlib.suppress(OSError):
             os.nice(10)
         work()

@@ -127,7 +127,7 @@ def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: Snapshot
     """FatalError when the machine does not understand an intact file."""
     try:
         machine.restore(store.read(snapshot))
-    except ValueError as error:
+    except (ValueError, OSError) as error:
         raise FatalError(f"snapshot {snapshot.path} cannot be restored: {error}") from error
 
 

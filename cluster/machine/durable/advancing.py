@@ -83,7 +83,7 @@ def _advance(
     if job.id in refused:
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # nearly all
-        code = _save(table, job, row, move)
+        code = _save(state, table, job, row, move)
     else:
         code = _book(state, job, row, move, effects)
     if not code:
@@ -91,7 +91,7 @@ def _advance(
     return code
 
 
-def _save(table: Functions, job: Job, row: Function, move: Save) -> Rejected | int:
+def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -> Rejected | int:
     record = replace(move.record, attempt=job.attempt)
     size = record.size
     if move.ends:
@@ -99,7 +99,7 @@ def _save(table: Functions, job: Job, row: Function, move: Save) -> Rejected | i
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
-    elif fault := _fault_of(table, row, size):
+    elif fault := _fault_of(state, row, size):
         return fault
     table.add(row, record, size)
     return 0
@@ -131,7 +131,7 @@ def _book(
             return 0
         renew(state, job, row, move.payload, effects)
         return 0
-    if fault := _fault_of(table, row, move.wait.size):
+    if fault := _fault_of(state, row, move.wait.size):
         return fault
     return call(state, job, row, move, effects)
 
@@ -140,7 +140,7 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     table, asked = functions(state), move.question
     weight = 0 if asked is None else asked.size
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
-    if fault := _fault_of(table, row, wait.size):
+    if fault := _fault_of(state, row, wait.size):
         return fault
     if wait.events and state.level >= ISOLATION:
         retention.note_wait(state, wait)
@@ -151,13 +151,13 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     return 0
 
 
-def _fault_of(table: Functions, row: Function, size: int) -> Rejected | None:
+def _fault_of(state: State, row: Function, size: int) -> Rejected | None:
     """Why it gets nothing more of this size."""
     if len(row.records) + len(row.waits) >= STEPS_MAX:
         return Rejected.TOO_MANY
     if row.size + size > JOB_BYTES_MAX:
         return Rejected.TOO_LARGE
-    return None if table.has_room(row, size) else Rejected.FULL
+    return None if functions(state).has_room(row, size, state.level) else Rejected.FULL
 
 
 def _look_back(state: State, row: Function, wait: Wait, effects: Effects) -> None:

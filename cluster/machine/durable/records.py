@@ -5,9 +5,9 @@ Names and values are JSON text, or envelopes of it, which nobody here looks into
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, SupportsBytes
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, msgpack
 
 from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.keys.table import KeySet
@@ -25,15 +25,30 @@ CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
 EVENTS_MAX = 20  # that one wait is for
+LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # of a record or a wait, beside its texts
 
 Text = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
 
+def _read_value(value: object) -> bytes:
+    if not isinstance(value, SupportsBytes):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return bytes(value)
+
+
+# MessagePack that is the same whether the values of records are in memory or on disk.
+encode_with_values = msgpack.Encoder(enc_hook=_read_value).encode
+
+
 class Record(Struct, array_like=True, frozen=True, gc=False):
     """Something that a function has behind it. `began`: so many records were there when it
-    began. `heard`: the number of its `event`."""
+    began. `heard`: the number of its `event`.
+
+    In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). The
+    machine may only take its `len()` and pass it on. Encode records with `encode_with_values`. The
+    API reads values with `step_store.with_values`."""
 
     name: Text
     kind: Count

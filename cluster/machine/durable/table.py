@@ -13,16 +13,28 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.records import lists_by_weight
-from cluster.machine.base.shares import prefix_owner
+from cluster.machine.base.shares import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
-from cluster.machine.durable.records import OWN, ROW_BYTES, SLEPT, Function, Record, Wait
+from cluster.machine.durable.records import (
+    LARGE_VALUE_BYTES,
+    OWN,
+    ROW_BYTES,
+    SLEPT,
+    Function,
+    Record,
+    Wait,
+)
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
     from cluster.machine.time.shift import Shift
 
-BYTES_MAX = 1 << 30  # of all records: they lie in the memory of every node
+# Below feature level 12, BYTES_MAX limits all records. From then on it limits the part that is in
+# the memory of every node, and large values, which are on disk, have a limit of their own.
+BYTES_MAX = 1 << 30
+LARGE_BYTES_MAX = 64 << 30
 # A tenant may have so many times what is still free: four fifths while it is alone, and those who
 # come later always find something.
 SHARE = 4
@@ -47,6 +59,11 @@ class Functions:
         self._waiting: dict[str, int | dict[int, None]] = {}
         self.size_bytes = 0
         self.bytes_of = Counter[str]()  # by tenant
+        self.large = Usage()  # the part of those bytes that is in large values
+        # Hints for the node's step store, which resets them. They are not replicated state: the
+        # jobs that have got large values, the bytes of these, and the bytes of those that are gone.
+        self.fresh: dict[int, None] = {}
+        self.fresh_bytes = self.freed_bytes = 0
         self._tenants: dict[str, str] = {}  # their names, which rows share
         self.questions = Questions()  # as `Tables` has them: each ends with its wait
 
@@ -61,6 +78,7 @@ class Functions:
             row.tenant = self._tenants.setdefault(row.tenant, row.tenant)
             self.by_job[row.job_id] = row
             self._count(row, row.size)
+            self._add_large(row, _large_bytes(row.records))
             for wait in row.waits:
                 self._index(row, wait)
 
@@ -82,11 +100,27 @@ class Functions:
         row.size += size
         self._count(row, size)
 
-    def has_room(self, row: Function, size: int) -> bool:
-        """The last eighth is for those that have begun: they give room back when they end."""
-        most = BYTES_MAX if row.records else BYTES_MAX // 8 * 7
-        free = most - self.size_bytes - size
-        return self.bytes_of[row.tenant] + size <= SHARE * free
+    def _add_large(self, row: Function, size: int) -> None:
+        if size:
+            self.large.add(row.tenant, size)
+            self.fresh[row.job_id] = None
+            self.fresh_bytes += size
+
+    def _remove_large(self, row: Function) -> None:
+        if self.large.total and (size := _large_bytes(row.records)):
+            self.large.add(row.tenant, -size)
+            self.fresh.pop(row.job_id, None)
+            self.freed_bytes += size
+
+    def has_room(self, row: Function, size: int, level: int) -> bool:
+        """Whether the row may grow by this size at this feature level."""
+        own, total = self.bytes_of[row.tenant] + size, self.size_bytes + size
+        if level < ISOLATION or not self.large.total:
+            return _fits(row, own, total, BYTES_MAX)
+        own_large, large = self.large.by_owner.get(row.tenant, 0), self.large.total
+        return _fits(row, own - own_large, total - large, BYTES_MAX) and _fits(
+            row, own_large + size, large + size, LARGE_BYTES_MAX
+        )
 
     def was_moved_by(self, job_id: int, attempt: int) -> bool:
         """Whether this attempt has saved anything."""
@@ -103,12 +137,16 @@ class Functions:
         self.by_job[row.job_id] = row
         row.records += (record,)
         self._grow(row, size or record.size)
+        if len(record.value) >= LARGE_VALUE_BYTES:
+            self._add_large(row, len(record.value))
 
     def put_records(self, row: Function, records: tuple[Record, ...]) -> None:
         """In place of those that it has."""
         size = sum([each.size for each in records]) - sum([each.size for each in row.records])
+        self._remove_large(row)
         row.records = records
         self._grow(row, size)
+        self._add_large(row, _large_bytes(records))
 
     def open(self, row: Function, wait: Wait) -> None:
         self.by_job[row.job_id] = row
@@ -149,6 +187,7 @@ class Functions:
         row = self.by_job.pop(job_id, None)
         if row is not None:
             self._count(row, -row.size)
+            self._remove_large(row)
         return row
 
     def is_woken(self, job_id: int, since_ms: int) -> bool:
@@ -169,7 +208,7 @@ class Functions:
     def set_back(self, shift: Shift) -> None:
         for row in self.by_job.values():
             row.left_ms = shift.past(row.left_ms)
-            row.records = tuple(_set_back(each, shift) for each in row.records)
+            self.put_records(row, tuple(_set_back(each, shift) for each in row.records))
             row.waits = tuple(
                 replace(
                     each, due_ms=shift.due(each.due_ms, each.opened_ms),
@@ -186,6 +225,10 @@ class Functions:
             sizes[row.tenant] += row.size
         assert sizes == self.bytes_of, "bytes of steps"
         assert sizes.total() == self.size_bytes, "bytes of all steps"
+        large = Usage()
+        for row in self.by_job.values():
+            large.add(row.tenant, _large_bytes(row.records))
+        assert large.by_owner == self.large.by_owner, "bytes of large values"
         waiting: dict[str, dict[int, None]] = {}
         for job_id, row in self.by_job.items():
             assert row.job_id == job_id, f"function {job_id} has another id"
@@ -198,6 +241,15 @@ class Functions:
         assert waiting == known, "other functions wait for events than is known"
         asked = [wait.question for row in self.by_job.values() for wait in row.waits]
         assert {*filter(None, asked)} == {*self.questions.open}, "others are asked than waited for"
+
+
+def _fits(row: Function, own: int, total: int, limit: int) -> bool:
+    """The last eighth is for those that have begun: they give room back when they end."""
+    return own <= SHARE * ((limit if row.records else limit // 8 * 7) - total)
+
+
+def _large_bytes(records: Sequence[Record]) -> int:
+    return sum([size for each in records if (size := len(each.value)) >= LARGE_VALUE_BYTES])
 
 
 def _set_back(record: Record, shift: Shift) -> Record:

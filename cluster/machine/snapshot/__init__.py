@@ -14,6 +14,8 @@ import msgspec
 
 from cluster.machine.base.records import lists, lists_by_weight
 from cluster.machine.base.registry import RecordTable, Table
+from cluster.machine.durable.records import encode_with_values
+from cluster.machine.durable.table import Functions
 from cluster.machine.jobs.storage.columns import job_columns, weight
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.schedules.snapshot import schedule_entry
@@ -35,7 +37,6 @@ from cluster.machine.tables import Block
 
 RECORD_BYTES_MAX = 1 << 30
 _LENGTH = struct.Struct("<I")
-_encode = msgspec.msgpack.Encoder().encode
 _envelope = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _bodies: dict[str, msgspec.msgpack.Decoder[Any]] = {
     section: msgspec.msgpack.Decoder(BODIES[section]) for section in SECTIONS
@@ -92,7 +93,7 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
 
 
 def _record(section: str, body: object) -> bytes:
-    encoded = _encode((section, body))
+    encoded = encode_with_values((section, body))
     return _LENGTH.pack(len(encoded)) + encoded
 
 
@@ -111,15 +112,22 @@ def _header(state: State) -> tuple[object, ...]:
     return fields if state.level >= ISOLATION else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
 
 
-def load(chunks: Iterable[bytes], highest_level: int = HIGHEST_LEVEL) -> State:
+def load(
+    chunks: Iterable[bytes],
+    highest_level: int = HIGHEST_LEVEL,
+    spill: Callable[[Functions], None] | None = None,
+) -> State:
     """Rebuild a state. Raises ValueError, naming the section, for anything malformed, and for one
-    of a higher feature level."""
+    of a higher feature level. `spill` may move the step results that were loaded so far out of
+    memory."""
     loader = Loader(highest_level)
     for section, body in _sections(chunks):
         try:
             loader.take(section, body)
         except (ValueError, TypeError, KeyError, IndexError, OverflowError) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
+        if spill is not None and section == Functions.section:
+            spill(loader.functions)
     return loader.finish()
 
 

@@ -52,6 +52,7 @@ class Loader:
     def __init__(self, highest_level: int) -> None:
         self._highest_level = highest_level
         self._state = State()
+        self.functions = self._state.tables.functions
         self._specs: list[SpecRow] = []
         self._waiting: dict[int, dict[int, list[Any]]] = {
             kind: {} for kind in (BLOCK_DUE, DUE, OVERDUE, EXPIRE, DEADLINE, STOP)

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.machine.base.levels import BILLS
 from cluster.machine.durable.callers import CALLS, Caller
-from cluster.machine.durable.records import Function
+from cluster.machine.durable.records import Function, encode_with_values
 from cluster.machine.jobs.beside import has_any, have_more
 from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters.table import (
@@ -71,7 +71,7 @@ class Former(Struct, array_like=True, gc=False):
     def encoded(self) -> bytes:
         """Without `spent` and `called` it is the same as earlier releases write."""
         fields = msgspec.structs.astuple(self)
-        return _encode(fields if self.called else fields[: -1 if self.spent else -2])
+        return encode_with_values(fields if self.called else fields[: -1 if self.spent else -2])
 
     def only(self, job_ids: Collection[int]) -> Former:
         """The same of these jobs alone."""

@@ -132,9 +132,17 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return dict(zip(self.named(), self.data[8 * self.jobs :], strict=True))
 
 
-def _parts(letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
-    """So that large payloads hold nobody up for long."""
-    return lists_by_weight(letters, letter_weight, PAGE_BYTES)
+def _parts(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
+    """So that large payloads and step results hold nobody up for long."""
+    functions = state.tables.functions
+    if state.level < ISOLATION or not functions.large.total:
+        return lists_by_weight(letters, letter_weight, PAGE_BYTES)
+
+    def weight(some: list[DeadJob]) -> int:
+        rows = filter(None, (functions.find(letter.job.id) for letter in some))
+        return letter_weight(some) + sum([row.size for row in rows])
+
+    return lists_by_weight(letters, weight, PAGE_BYTES)
 
 
 def _packed(job_ids: list[int]) -> bytes:
@@ -208,11 +216,29 @@ class UndoLog:
         """Write down what these jobs are, for the entry that is written to."""
         old = [letter for letter in letters if letter.job.id < self.writes_to]
         new = [letter for letter in letters if letter.job.id > self.writes_to]  # see `turn`
-        for count, some in enumerate(chain(_parts(old), _parts(new))):
+        for count, some in enumerate(chain(_parts(state, old), _parts(state, new))):
             if count:
                 yield
             ran = tuple(each.job.id for each in some if each.job.state == lifecycle.RUNNING)
-            self.write(kind, former_of(state, some, waits), ran)
+            former = former_of(state, some, waits)
+            if not self._gives_up(state, former):
+                self.write(kind, former, ran)
+
+    def _gives_up(self, state: State, former: Former) -> bool:
+        """Counts these jobs as lost if their steps alone cannot fit. Encoding them first would read
+        gigabytes from disk when thousands of functions are cancelled."""
+        entry = self.entries.get(self.writes_to)
+        if state.level < ISOLATION or not former.functions:
+            return False
+        if entry is not None:
+            size = sum([len(each.value) for row in former.functions for each in row.records])
+            own = self._bytes[entry.tenant] + size
+            is_largest = own > max(self._bytes.values(), default=0)
+            if not is_largest or self._bytes.total() + size <= BYTES_MAX:
+                return False
+            jobs = len(former.letters.jobs.ids)
+            self.entries[entry.id] = replace(entry, jobs=entry.jobs + jobs, lost=entry.lost + jobs)
+        return True
 
     @staticmethod
     def letters(state: State, job_ids: Iterable[int]) -> list[DeadJob]:
@@ -230,7 +256,8 @@ class UndoLog:
         if rows:
             former = former.only({row.id for row in rows})
             former.marks.update((row.id, mark(row)) for row in rows)
-            self.write("replayed", former)
+            if not self._gives_up(state, former):
+                self.write("replayed", former)
 
     def write(self, kind: Kind, former: Former, ran: tuple[int, ...] = ()) -> None:
         ids = former.letters.jobs.ids

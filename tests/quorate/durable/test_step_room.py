@@ -123,19 +123,19 @@ async def test_a_result_that_does_not_fit_waits_without_its_slot(
 
     @app.task(max_retries=0)
     async def large(ctx: Context) -> int:
-        return len(await ctx.run("many", lambda: paid.append(1) or [TEXT] * 200))
+        return len(await ctx.run("many", lambda: paid.append(1) or [0] * 100))
 
     @app.task()
     async def plain() -> int:
         return len(paid)
 
-    monkeypatch.setattr(table, "BYTES_MAX", 1_000)
+    monkeypatch.setattr(table, "BYTES_MAX", 300)
     async with Worker(app, slots=1):
         job = await large.submit()
         await eventually(lambda: asyncio.sleep(0, paid))
         assert await (await plain.submit()).result(30) == 1
         monkeypatch.setattr(table, "BYTES_MAX", 10 * LIMIT_BYTES)
-        assert await job.result(30) == 200
+        assert await job.result(30) == 100
     assert paid == [1]
 
 

@@ -1,0 +1,94 @@
+"""Moves old entries of a long log from memory to scratch files.
+
+A node takes a snapshot when its journal has grown by half the size of the last snapshot. With
+gigabytes of state on disk, the log between two snapshots is too long for memory. Only a slow
+follower or a replay reads an old entry again, so its command can wait on disk. The journal's own
+files remain the durable copy, and nothing about their writing changes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from cluster.consensus.interface import SpillsToDisk
+from cluster.consensus.library import now
+from cluster.scratch import Scratch, Spilled
+
+if TYPE_CHECKING:
+    from .journal import Journal
+    from .recovery import Recovered
+
+logger = logging.getLogger("quorate.consensus.spilling")
+
+ENTRY_BYTES_MIN = 512  # Smaller entries stay in memory.
+RESIDENT_BYTES = 8 << 20  # of the newest entries, which followers are about to ask for
+STEP_BYTES = 4 << 20  # The log grows by this much between two writes.
+RETRY_AFTER_S = 10.0
+
+Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
+
+
+def is_worth_spilling(command: bytes | Spilled) -> bool:
+    """Invariant: a spilled entry is a command for the machine, whose first byte is zero."""
+    return isinstance(command, bytes) and len(command) >= ENTRY_BYTES_MIN and not command[0]
+
+
+class LogSpiller:
+    """If a write fails, the entries stay in memory. A full disk is the journal's to report."""
+
+    def __init__(self, scratch: Scratch, machine: object) -> None:
+        self._scratch = scratch
+        self._machine = machine if isinstance(machine, SpillsToDisk) else None
+        self._added_bytes = 0  # of the journal, at the last write
+        self._not_before = 0.0
+        self._is_writing = False
+
+    def spill_recovered(self, found: Recovered) -> None:
+        """For the thread that reads the journal, after each of its files."""
+        entries = found.entries
+        places = []
+        for place in range(len(entries) - 1, -1, -1):
+            if isinstance(entries[place][0], Spilled):
+                break
+            if is_worth_spilling(entries[place][0]):
+                places.append(place)
+        places.reverse()
+        if sum([len(entries[place][0]) for place in places]) < RESIDENT_BYTES:
+            return
+        try:
+            written = self._scratch.write([entries[place][0] for place in places])
+        except OSError as error:
+            self._note(error)
+            return
+        for place, command in zip(places, written, strict=True):
+            entries[place] = (command, *entries[place][1:])  # type: ignore[assignment]
+
+    def is_due(self, journal: Journal) -> bool:
+        if self._is_writing or journal.added_bytes - self._added_bytes < STEP_BYTES:
+            return False
+        is_wanted = self._machine is not None and self._machine.has_state_on_disk()
+        return is_wanted and now() >= self._not_before
+
+    def begin(self, journal: Journal, offload: Offload) -> Awaitable[None]:
+        self._is_writing, self._added_bytes = True, journal.added_bytes
+        return self._spill(journal, offload)
+
+    async def _spill(self, journal: Journal, offload: Offload) -> None:
+        try:
+            if entries := journal.old_entries(RESIDENT_BYTES):
+                written = await offload(lambda: self._scratch.write([e[0] for e in entries]))
+                journal.note_spilled(entries, written)
+        except OSError as error:
+            self._note(error)
+        finally:
+            self._is_writing = False
+
+    def _note(self, error: OSError) -> None:
+        if not self._not_before:
+            logger.warning(
+                "Old log entries stay in memory, because %s cannot be written: %s. Check that disk",
+                self._scratch.folder, error,
+            )  # fmt: skip
+        self._not_before = now() + RETRY_AFTER_S

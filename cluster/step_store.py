@@ -1,0 +1,204 @@
+"""Keeps the large results of steps on disk instead of in memory.
+
+The state machine books a record with its value, as the log has it. Afterwards this store writes the
+value to a scratch file and replaces it, in the record, by a `Spilled` of the same content. The
+machine uses only the length of a value, and a snapshot has the bytes. So replicas stay equal
+whichever values each of them has spilled, and snapshot and journal remain the only durable copies.
+
+Values are written as the log has them, so those of an encrypted tenant stay encrypted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.machine.durable.records import LARGE_VALUE_BYTES, Function, Record
+from cluster.machine.durable.table import Functions
+from cluster.scratch import Scratch, Spilled
+
+log = logging.getLogger("quorate.steps")
+
+# Values are written when this many bytes of them have come. A function that has finished by then
+# never touches the disk, and neither does a small cluster.
+RESIDENT_BYTES = 4 << 20
+BACKLOG_BYTES_MAX = 48 << 20  # If more than this waits for the disk, the log waits too.
+UNWRITTEN_BYTES_MAX = 1 << 30  # of a snapshot that is loaded while the disk takes nothing
+GARBAGE_BYTES_MIN = 128 << 20  # before files are compacted
+RECORDS_AT_ONCE = 2_000
+RETRY_SECONDS = 10.0
+
+
+class _Move(NamedTuple):
+    """The value of `record`, at this place among the records of `row`, is to be written."""
+
+    row: Function
+    place: int
+    record: Record
+
+
+def _is_resident(value: bytes | Spilled) -> bool:
+    return isinstance(value, bytes) and len(value) >= LARGE_VALUE_BYTES
+
+
+def _is_in_sparse_file(value: bytes | Spilled) -> bool:
+    return isinstance(value, Spilled) and value.is_in_sparse_file
+
+
+def _moves(rows: Iterable[Function], wanted: Callable[[bytes | Spilled], bool]) -> list[_Move]:
+    return [
+        _Move(row, place, record)
+        for row in rows
+        for place, record in enumerate(row.records)
+        if wanted(record.value)
+    ]
+
+
+def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
+    """The machine may have changed a row while its values were written. A record is replaced only
+    if it is still the same object in the same place."""
+    changed: dict[int, tuple[Function, list[Record]]] = {}
+    for (row, place, record), value in zip(moves, written, strict=True):
+        if id(row) not in changed:
+            changed[id(row)] = row, [*row.records]
+        records = changed[id(row)][1]
+        if place < len(records) and records[place] is record:
+            records[place] = replace(record, value=value)
+    for row, records in changed.values():
+        row.records = tuple(records)
+
+
+async def with_values(records: Sequence[Record]) -> list[Record]:
+    """The same records with their values in memory. A thread reads them. Raises ScratchError."""
+    if not any(isinstance(record.value, Spilled) for record in records):
+        return [*records]
+    return await asyncio.to_thread(
+        lambda: [replace(record, value=bytes(record.value)) for record in records]
+    )
+
+
+class StepStore:
+    """`on_broken(why)` is called, from any thread, when a value cannot be read back."""
+
+    def __init__(
+        self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
+    ) -> None:
+        self._scratch = Scratch(folder, on_broken)
+        self._task: asyncio.Task[None] | None = None
+        self._is_failing = False
+        self._garbage_left = 0  # by the last compaction
+
+    # -- a state that no event loop uses ---------------------------------------------------------
+
+    def spill_now(self, table: Functions) -> None:
+        """Writes in the calling thread, if enough has gathered. If the disk takes nothing, the
+        values stay in memory. Raises OSError when these are too many."""
+        if table.fresh_bytes < RESIDENT_BYTES:
+            return
+        try:
+            self._spill_all(table)
+        except OSError as error:
+            if table.fresh_bytes > UNWRITTEN_BYTES_MAX:
+                raise OSError(self._write_fault(error)) from error
+            self._note_failure(error)
+
+    def _spill_all(self, table: Functions) -> None:
+        moves = _moves(filter(None, map(table.find, table.fresh)), _is_resident)
+        _swap(moves, self._scratch.write([move.record.value for move in moves]))
+        table.fresh, table.fresh_bytes = {}, 0
+        self._is_failing = False
+
+    # -- the state of a running node -------------------------------------------------------------
+
+    def after_entry(self, table: Functions) -> None:
+        """Starts the work that is due. Call it on the event loop, between two entries."""
+        if table.fresh_bytes >= BACKLOG_BYTES_MAX and not self._is_failing:
+            try:  # A replay can be faster than the disk.
+                self._spill_all(table)
+            except OSError as error:
+                self._note_failure(error)
+        if self._task is None and (table.fresh_bytes >= RESIDENT_BYTES or self._has_garbage(table)):
+            self._task = asyncio.get_running_loop().create_task(self._work(table))
+
+    def _has_garbage(self, table: Functions) -> bool:
+        if table.freed_bytes < GARBAGE_BYTES_MIN // 8:
+            return False
+        table.freed_bytes = 0
+        size, garbage = self._scratch.usage()
+        self._garbage_left = min(self._garbage_left, garbage)
+        return garbage * 2 > size and garbage - self._garbage_left >= GARBAGE_BYTES_MIN
+
+    async def _work(self, table: Functions) -> None:
+        try:
+            if table.fresh_bytes < RESIDENT_BYTES:
+                await self._move([*table.by_job], table, _is_in_sparse_file)
+                self._garbage_left = self._scratch.usage()[1]
+            while table.fresh_bytes >= RESIDENT_BYTES:
+                await self._spill_fresh(table)
+        except OSError as error:
+            self._note_failure(error)
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            self._task = None
+
+    async def _spill_fresh(self, table: Functions) -> None:
+        job_ids, size = table.fresh, table.fresh_bytes
+        table.fresh, table.fresh_bytes = {}, 0
+        try:
+            await self._move(job_ids, table, _is_resident)
+        except OSError:
+            table.fresh |= job_ids
+            table.fresh_bytes += size
+            raise
+
+    async def _move(
+        self, job_ids: Iterable[int], table: Functions, wanted: Callable[[bytes | Spilled], bool]
+    ) -> None:
+        moves, seen = list[_Move](), 0
+        for row in filter(None, map(table.find, job_ids)):
+            moves += _moves((row,), wanted)
+            seen += len(row.records) + 1
+            if seen >= RECORDS_AT_ONCE:
+                await self._write(moves)
+                moves, seen = [], 0
+        await self._write(moves)
+
+    async def _write(self, moves: list[_Move]) -> None:
+        if not moves:
+            await asyncio.sleep(0)
+            return
+        values = [move.record.value for move in moves]
+        _swap(moves, await asyncio.to_thread(self._scratch.write, values))
+        if self._is_failing:
+            self._is_failing = False
+            log.info("Step results are written to disk again")
+
+    async def idle(self) -> None:
+        """Returns when no write is under way."""
+        while self._task is not None:
+            await asyncio.wait([self._task])
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    # -- reports ---------------------------------------------------------------------------------
+
+    def _note_failure(self, error: OSError) -> None:
+        if not self._is_failing:
+            log.error(
+                "%s. They stay in memory meanwhile, and none is lost", self._write_fault(error)
+            )
+        self._is_failing = True
+
+    def _write_fault(self, error: OSError) -> str:
+        where = self._scratch.folder or "the temporary folder"
+        return f"Step results cannot be written to {where} ({error}). Free space or check that disk"
+
+    def gauges(self) -> dict[str, float]:
+        return {"quorate_step_results_disk_bytes": self._scratch.usage()[0]}

@@ -1,0 +1,119 @@
+"""Functions whose step results are on the node's disk, as their users and operators see them."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster import scratch, step_store
+from cluster.backup.__main__ import main
+from quorate import Context, QuorateError, Scheduler, Worker
+from quorate.durable.store import Patience, Store
+from quorate.testing import free_port, local_node
+
+SECRET = "their-own-business " * 100
+KEY = {"encryption_key": f"red={'ab' * 32}"}
+
+
+@pytest.fixture(autouse=True)
+def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr(Store, "patience", Patience(0.01, 0.01, 0.0))
+
+
+class Talks:
+    def __init__(self, url: str, paid: list[int]) -> None:
+        self.app = app = Scheduler(url, retry_seconds=1)
+
+        @app.task(queue="red.talk", name="talk")
+        async def talk(ctx: Context) -> bool:
+            said = [await ctx.run(("turn", n), lambda: paid.append(1) or SECRET) for n in range(3)]
+            await ctx.event("reply", "go", timeout="1h")
+            return said == [SECRET] * 3
+
+    async def ask(self, method: str, path: str, body: Any = None) -> bytes:
+        data = None if body is None else json.dumps(body).encode()
+        return (await self.app.client.transport.request(method, path, data)).body
+
+    async def asleep(self) -> str:
+        await self.app.client.upgrade()
+        await self.ask("PUT", "/v1/tenants/red/encryption", {})
+        async with Worker(self.app, queues=["red.talk"]), asyncio.timeout(30):
+            job = await self.app.submit("talk", queue="red.talk")
+            while b'"waiting"' not in await self.ask("GET", f"/v1/jobs/{job.id}/why"):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return job.id
+
+    async def finish(self, job_id: str) -> None:
+        async with Worker(self.app, queues=["red.talk"]):
+            await self.ask("POST", "/v1/events/red.go", {})
+            assert await self.app.handle(job_id).result(30) is True
+
+
+def on_disk(besides: set[int]) -> bytes:
+    return b"".join(os.pread(each, 1 << 20, 0) for each in scratch.DESCRIPTORS - besides)
+
+
+async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore(
+    tmp_path: Path,
+) -> None:
+    gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
+    paid, others = list[int](), {*scratch.DESCRIPTORS}
+    listen = f"127.0.0.1:{free_port()}"
+    async with local_node(tmp_path / "data", listen=listen, **KEY) as url:
+        talks = Talks(url, paid)
+        job_id = await talks.asleep()
+        assert len(on_disk(others)) > 3 * len(SECRET)
+        assert b"business" not in on_disk(others)
+        (tmp_path / "b.tar").write_bytes(await talks.ask("POST", "/v1/cluster/backup"))
+        await talks.app.close()
+    flags = ["--", "--data", str(tmp_path / "restored"), "--listen", listen]
+    assert await asyncio.to_thread(main, ["restore", str(tmp_path / "b.tar"), *flags]) == 0
+    for folder in ("data", "restored"):
+        async with local_node(tmp_path / folder, listen=listen, **KEY) as url:
+            talks = Talks(url, paid)
+            await talks.finish(job_id)
+            steps = json.loads(await talks.ask("GET", f"/v1/jobs/{job_id}/steps"))["items"]
+            assert [step["result"] for step in steps[:3]] == [SECRET] * 3
+            await talks.app.close()
+    assert len(paid) == 3
+
+
+async def test_a_clone_from_a_step_gets_the_results_before_it() -> None:
+    paid: list[int] = []
+    async with local_node(**KEY) as url:
+        talks = Talks(url, paid)
+        job_id = await talks.asleep()
+        clone = await talks.ask("POST", f"/v1/jobs/{job_id}/clone", {"from_step": ["turn", 2]})
+        await talks.finish(json.loads(clone)["id"])
+        await talks.app.close()
+    assert len(paid) == 4
+
+
+async def test_a_node_that_cannot_read_a_result_stops_and_a_restart_repairs_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
+    paid, others = list[int](), {*scratch.DESCRIPTORS}
+    listen = f"127.0.0.1:{free_port()}"
+    async with local_node(tmp_path, listen=listen, **KEY) as url:
+        talks = Talks(url, paid)
+        job_id = await talks.asleep()
+        for descriptor in scratch.DESCRIPTORS - others:
+            os.pwrite(descriptor, b"rot", 100)
+        with pytest.raises(QuorateError):
+            await talks.ask("GET", f"/v1/jobs/{job_id}/steps")
+        await talks.app.close()
+    assert "Traceback" not in caplog.text
+    assert caplog.text.count(f"this node stops: A scratch file in {tmp_path} cannot be read") == 1
+    async with local_node(tmp_path, listen=listen, **KEY) as url:
+        talks = Talks(url, paid)
+        await talks.finish(job_id)
+        await talks.app.close()
+    assert len(paid) == 3

@@ -1,0 +1,64 @@
+"""Scratch files return what was written, say when they cannot, and give their space back."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from cluster import scratch
+from cluster.consensus.snapshots.child import ForkedChild
+from cluster.scratch import Scratch, ScratchError
+
+
+def test_values_come_back_and_a_file_goes_with_its_last_value(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scratch, "FILE_BYTES", 5_000)
+    monkeypatch.setattr(scratch, "WRITE_BYTES", 2_000)
+    rng, files, before = random.Random(1), Scratch(tmp_path), {*scratch.DESCRIPTORS}
+    values = [rng.randbytes(rng.randrange(900)) for _ in range(100)]
+    written = files.write(values)
+    assert [*map(bytes, written)] == values
+    assert [*map(len, written)] == [*map(len, values)]
+    assert copy.deepcopy(written) == values
+    assert [*tmp_path.iterdir()] == [], "nothing is left behind after a kill"
+    size, garbage = files.usage()
+    assert (size > sum(map(len, values)), garbage) == (True, 0)
+    del written[1:]
+    assert files.usage()[0] < size / 5
+    assert written[0].is_in_sparse_file
+    written.clear()
+    assert files.usage() == (0, 0)
+    assert before >= scratch.DESCRIPTORS
+
+
+@pytest.mark.parametrize("damage", ["changed", "cut"])
+def test_damage_is_reported_and_never_returned(tmp_path: Path, damage: str) -> None:
+    told: list[str] = []
+    (value,) = Scratch(tmp_path, told.append).write([b"x" * 100])
+    descriptor = value._file.descriptor
+    if damage == "cut":
+        os.ftruncate(descriptor, 2)
+    else:
+        os.pwrite(descriptor, b"y", 50)
+    with pytest.raises(ScratchError, match="restart the node"):
+        bytes(value)
+    assert str(tmp_path) in told[0]
+
+
+async def test_a_forked_child_reads_values_that_the_parent_has_dropped(tmp_path: Path) -> None:
+    held = Scratch(tmp_path).write([b"x" * 100])
+
+    def work(_: object) -> None:
+        (tmp_path / "out").write_bytes(bytes(held[0]))
+
+    running = asyncio.ensure_future(ForkedChild().run(work))
+    await asyncio.sleep(0)  # It has forked.
+    held.clear()
+    await running
+    assert (tmp_path / "out").read_bytes() == b"x" * 100

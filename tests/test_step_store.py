@@ -1,0 +1,194 @@
+"""A replica whose step results are on disk equals one that has them in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from cluster import scratch, step_store
+from cluster.machine import commands as c
+from cluster.machine import invariants, snapshot
+from cluster.machine.apply import apply
+from cluster.machine.durable import table
+from cluster.machine.durable.records import AdvanceFunctions, Record, Save
+from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
+from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.results import PerJob, Rejected
+from cluster.machine.state import State
+from cluster.machine.undo import log as undo_log
+from cluster.machine.undo.log import BeginUndo, Undo
+from cluster.scratch import Spilled
+from cluster.step_store import StepStore
+
+JOBS = range(1, 41)
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr(step_store, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(step_store, "GARBAGE_BYTES_MIN", 1_000)
+    monkeypatch.setattr(scratch, "FILE_BYTES", 20_000)
+
+
+class Replicas:
+    """`state` has a store, and `plain` has none."""
+
+    def __init__(self, folder: Path, level: int = HIGHEST_LEVEL) -> None:
+        self.state, self.plain, self.store = State(), State(), StepStore(folder)
+        self.rng, self.number = random.Random(1), 0
+        self.tell(c.RaiseLevel(level))
+        self.tell(c.RegisterWorker(WorkerSpec("w", 100, ("*",), ())))
+        self.tell(c.SubmitJobs([c.JobGroup(JobSpec("task"), [b"1"] * len(JOBS))]))
+        self.tell(c.AssignJobs(1, [*JOBS]))
+
+    def tell(self, command: c.Command) -> object:
+        entry = c.encode_batch(c.Batch(1, 1_000, [command]))
+        (result,), _ = apply(self.state, c.decode_batch(entry))
+        assert apply(self.plain, c.decode_batch(entry))[0] == [result]
+        self.store.after_entry(self.state.tables.functions)
+        return result
+
+    def save(self, size: int = 1_000) -> object:
+        self.number += 1
+        name = b"%d" % self.number
+        saves = [Save(i, 1, self.number, Record(name, 0, self.rng.randbytes(size))) for i in JOBS]
+        return self.tell(AdvanceFunctions(1, [*saves]))
+
+    async def settle(self) -> None:
+        await self.store.idle()
+        invariants.check(self.state)
+        assert self.state.digest == self.plain.digest
+        assert [*snapshot.dump(self.state)] == [*snapshot.dump(self.plain)]
+
+    @property
+    def disk_bytes(self) -> float:
+        return self.store.gauges()["quorate_step_results_disk_bytes"]
+
+
+def kinds(state: State) -> set[type]:
+    rows = state.tables.functions.by_job.values()
+    return {type(record.value) for row in rows for record in row.records}
+
+
+async def test_large_values_leave_memory_and_a_snapshot_has_them(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.save()
+    await asyncio.sleep(0)  # The next records arrive while these are written.
+    replicas.save()
+    await replicas.settle()
+    assert kinds(replicas.state) == {Spilled}
+    loaded = snapshot.load(snapshot.dump(replicas.state), spill=StepStore(tmp_path).spill_now)
+    assert kinds(loaded) == {Spilled}
+    assert [*snapshot.dump(loaded)] == [*snapshot.dump(replicas.plain)]
+
+
+async def test_small_values_stay_in_memory(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.save(100)
+    await replicas.settle()
+    assert (kinds(replicas.state), replicas.disk_bytes) == ({bytes}, 0)
+
+
+async def test_a_row_that_is_rewritten_during_a_write_keeps_its_new_records(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.save()
+    await asyncio.sleep(0)
+    for state in (replicas.state, replicas.plain):
+        functions = state.tables.functions
+        functions.put_records(functions.by_job[1], (Record(b"0", 0, b"n" * 500),))
+    await replicas.settle()
+    assert kinds(replicas.state) == {Spilled}
+
+
+async def test_the_space_of_finished_functions_returns(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    for _ in range(5):
+        replicas.save()
+        await replicas.settle()
+    before = replicas.disk_bytes
+    replicas.tell(c.CompleteJobs(1, [*JOBS[3:]], [1] * len(JOBS[3:])))
+    replicas.tell(c.CompleteJobs(1, [3], [1]))  # The effects of the first held its records.
+    await replicas.settle()
+    assert replicas.disk_bytes < before / 3
+    replicas.tell(c.CompleteJobs(1, [1, 2], [1, 1]))
+    await replicas.settle()
+    assert replicas.disk_bytes == 0
+
+
+@pytest.mark.parametrize("room", [undo_log.BYTES_MAX, 30_000])
+async def test_cancelled_functions_come_back_with_their_results_as_far_as_undo_has_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int
+) -> None:
+    monkeypatch.setattr(undo_log, "BYTES_MAX", room)
+    monkeypatch.setattr(undo_log, "PAGE_BYTES", 10_000)
+    replicas = Replicas(tmp_path)
+    replicas.save()
+    replicas.tell(c.ReleaseJobs(1, [*JOBS], [1] * len(JOBS)))
+    await replicas.settle()
+    saved = {i: row.records for i, row in replicas.plain.tables.functions.by_job.items()}
+    replicas.tell(BeginUndo("cancel"))
+    log = replicas.state.tables.undo_log
+    (undo_id,) = log.entries
+    replicas.tell(c.CancelJobs([*JOBS], undo_id=undo_id))
+    await replicas.settle()
+    for page in log.open_pages(undo_id):
+        replicas.tell(Undo(undo_id, page.number))
+    await replicas.settle()
+    entry, back = log.entries[undo_id], replicas.state.tables.functions.by_job
+    assert (entry.jobs, entry.lost > 0) == (len(JOBS), room == 30_000)
+    assert len(back) == len(JOBS) - entry.lost > 0
+    assert all(row.records == saved[job_id] for job_id, row in back.items())
+
+
+async def test_a_full_disk_is_reported_once_and_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def full(*_: object) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    replicas = Replicas(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", full)
+        for _ in range(3):
+            replicas.save()
+            await replicas.settle()
+        patch.setattr(step_store, "UNWRITTEN_BYTES_MAX", 1_000)
+        with pytest.raises(OSError, match="Free space"):
+            snapshot.load(snapshot.dump(replicas.state), spill=StepStore(tmp_path).spill_now)
+    assert kinds(replicas.state) == {bytes}
+    assert caplog.text.count("No space left") == 1
+    replicas.save()
+    await replicas.settle()
+    assert kinds(replicas.state) == {Spilled}
+
+
+async def test_a_replay_that_outruns_the_disk_waits_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(step_store, "BACKLOG_BYTES_MAX", 50_000)
+    replicas = Replicas(tmp_path)
+    replicas.save()
+    replicas.save()
+    assert kinds(replicas.state) == {Spilled}
+    await replicas.settle()
+
+
+@pytest.mark.parametrize("level", [ISOLATION - 1, ISOLATION])
+async def test_large_values_have_their_own_limit_from_level_12_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
+) -> None:
+    monkeypatch.setattr(table, "BYTES_MAX", 50_000)
+    monkeypatch.setattr(table, "LARGE_BYTES_MAX", 80_000)
+    replicas = Replicas(tmp_path, level)
+    first, second = replicas.save(), replicas.save()
+    assert isinstance(first, PerJob)
+    assert isinstance(second, PerJob)
+    assert (Rejected.FULL in first.codes) == (level < ISOLATION)
+    assert Rejected.FULL in second.codes
+    await replicas.settle()
