@@ -4,6 +4,8 @@ import { html } from "./html.js";
 
 const INPUTS = { integer: "number", number: "number", date: "date", time: "datetime-local" };
 const isText = (parameter) => parameter.type === "string" && !parameter.choices;
+/** A checkbox cannot be left empty. So a switch whose default is null, or hidden from this key, is a list. */
+const choicesOf = (parameter) => parameter.choices ?? (parameter.type === "boolean" && parameter.default === null ? [true, false] : null);
 const isMissing = (text) => text === "" || text === undefined;
 
 /** A moment as the browser's field has it, which knows no zone but this one. */
@@ -15,7 +17,7 @@ function localTime(text) {
 /** What a field holds before anything is typed. */
 function textOf(parameter) {
   const value = "default" in parameter ? parameter.default : parameter.example;
-  if (parameter.type === "boolean" && !parameter.choices) return value === true;
+  if (parameter.type === "boolean" && !choicesOf(parameter)) return value === true;
   if (value == null) return "";
   if (parameter.choices) return JSON.stringify(value);
   if (parameter.type === "time") return localTime(value);
@@ -69,7 +71,7 @@ function bounds({ type, minimum, maximum, min_length: least, max_length: most })
 }
 
 function Input({ name, parameter, text, set, ...more }) {
-  const { type, choices } = parameter;
+  const { type } = parameter, choices = choicesOf(parameter);
   const given = { name, ...more, onInput: (event) => set(event.target.value) };
   if (choices) {
     return html`<select ...${given}><option value="" selected=${text === ""}>…</option>
