@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import SupportsBytes
 
 from cluster.fast_zlib import crc32
 
@@ -123,14 +124,14 @@ class Scratch:
         self._writing = threading.Lock()
         self._files: list[weakref.ref[_File]] = []  # The last one is being filled.
 
-    def write(self, values: Sequence[bytes | Spilled]) -> list[Spilled]:
+    def write(self, values: Sequence[SupportsBytes]) -> list[Spilled]:
         """For any thread. Raises OSError; then nothing has changed for the caller."""
         written: list[Spilled] = []
         with self._writing:
             some, size = list[bytes](), 0
             for value in values:
                 some.append(bytes(value))
-                size += len(value)
+                size += len(some[-1])
                 if size >= WRITE_BYTES:
                     written += self._append(some)
                     some, size = [], 0

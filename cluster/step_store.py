@@ -2,8 +2,8 @@
 
 The state machine books a record with its value, as the log has it. Afterwards this store writes the
 value to a scratch file and replaces it, in the record, by a `Spilled` of the same content. The
-machine uses only the length of a value, and a snapshot has the bytes. So replicas stay equal
-whichever values each of them has spilled, and snapshot and journal remain the only durable copies.
+machine sees the same length and the same bytes in both, and so does a snapshot. So replicas stay
+equal whichever values each has spilled, and snapshot and journal remain the only durable copies.
 
 Values are written as the log has them, so those of an encrypted tenant stay encrypted.
 """
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.durable.records import LARGE_VALUE_BYTES, Function, Record
+from cluster.machine.durable.records import LARGE_VALUE_BYTES, Function, Record, Value
 from cluster.machine.durable.table import Functions
 from cluster.scratch import Scratch, Spilled
 
@@ -42,15 +42,15 @@ class _Move(NamedTuple):
     record: Record
 
 
-def _is_resident(value: bytes | Spilled) -> bool:
+def _is_resident(value: Value) -> bool:
     return isinstance(value, bytes) and len(value) >= LARGE_VALUE_BYTES
 
 
-def _is_in_sparse_file(value: bytes | Spilled) -> bool:
+def _is_in_sparse_file(value: Value) -> bool:
     return isinstance(value, Spilled) and value.is_in_sparse_file
 
 
-def _moves(rows: Iterable[Function], wanted: Callable[[bytes | Spilled], bool]) -> list[_Move]:
+def _moves(rows: Iterable[Function], wanted: Callable[[Value], bool]) -> list[_Move]:
     return [
         _Move(row, place, record)
         for row in rows
@@ -157,7 +157,7 @@ class StepStore:
             raise
 
     async def _move(
-        self, job_ids: Iterable[int], table: Functions, wanted: Callable[[bytes | Spilled], bool]
+        self, job_ids: Iterable[int], table: Functions, wanted: Callable[[Value], bool]
     ) -> None:
         moves, seen = list[_Move](), 0
         for row in filter(None, map(table.find, job_ids)):

@@ -11,11 +11,15 @@ from pathlib import Path
 import pytest
 
 from cluster import scratch, step_store
+from cluster.actors.step_room import StepRoom
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.durable import table
-from cluster.machine.durable.records import AdvanceFunctions, Record, Save
+from cluster.machine.durable.cancelling import begin_clean_up
+from cluster.machine.durable.records import CLEAN_UP, AdvanceFunctions, Record, Save
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.ending.unfinished import cancelled_for
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import PerJob, Rejected
@@ -23,6 +27,7 @@ from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.scratch import Spilled
+from cluster.settings import Settings
 from cluster.step_store import StepStore
 
 JOBS = range(1, 41)
@@ -192,3 +197,27 @@ async def test_large_values_have_their_own_limit_from_level_12_on(
     assert (Rejected.FULL in first.codes) == (level < ISOLATION)
     assert Rejected.FULL in second.codes
     await replicas.settle()
+
+
+async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path: Path) -> None:
+    replicas, reason = Replicas(tmp_path), "why " * 100
+    replicas.tell(AdvanceFunctions(1, [Save(1, 1, 1, Record(b"0", CLEAN_UP))]))
+    for state in (replicas.state, replicas.plain):
+        assert begin_clean_up(state, state.tables.jobs.rows_of([1])[0], reason, Effects())
+    replicas.save()
+    await replicas.settle()
+    assert isinstance(replicas.state.tables.functions.by_job[1].records[1].value, Spilled)
+    assert cancelled_for(replicas.state, replicas.state.tables.jobs.rows_of([1])[0]) == reason
+
+
+async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    state = replicas.state
+    replicas.save(21_000)
+    replicas.tell(AdvanceFunctions(1, [Save(1, 1, 2, Record(b"0", CLEAN_UP))]))
+    assert StepRoom(lambda: state, Settings()).pause_seconds(1) == 0
+    room = StepRoom(lambda: state, Settings(step_results_max_mb=1))
+    assert room.pause_seconds(1) > 0
+    begin_clean_up(state, state.tables.jobs.rows_of([1])[0], "stop", Effects())
+    assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
+    await replicas.store.idle()

@@ -92,8 +92,8 @@ class StepRoom:
             return 0.0
         tables = self._state().tables
         row, job = tables.functions.find(job_id), tables.jobs.get(job_id)
-        if job is None:
-            return 0.0
+        if job is None or (row is not None and row.cancellation() is not None):
+            return 0.0  # A cancelled function gives its room back once it has cleaned up.
         if row is None or not row.records:
             mark, tenant = NEW_FUNCTIONS_MARK, table.tenant_of(job)
             waiting = len(tables.jobs) - len(tables.functions)

@@ -161,9 +161,10 @@ class Sealer:
             if isinstance(move, Await):
                 return replace(move, wait=wait, question=self._asked(envelopes, move.question))
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
-            end = move.end and replace(move.end, value=_value(envelopes, move.end.value))
+            end = move.end and replace(move.end, value=_value(envelopes, bytes(move.end.value)))
             return replace(move, wait=wait, groups=groups, undo=undo, end=end)
-        name, value = _value(envelopes, move.record.name), _value(envelopes, move.record.value)
+        name = _value(envelopes, move.record.name)
+        value = _value(envelopes, bytes(move.record.value))
         return replace(move, record=replace(move.record, name=name, value=value))
 
     def _answer(self, command: AnswerQuestion) -> AnswerQuestion:

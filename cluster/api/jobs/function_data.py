@@ -74,7 +74,7 @@ async def _in_records(services: Services, job_id: int) -> set[str]:
     for some in lists_by_weight(records[start:], lambda part: sum([each.size for each in part])):
         for record in await with_values(some):
             await slices.step()
-            names |= references.mentioned_in(plain(services, record.value))
+            names |= references.mentioned_in(plain(services, bytes(record.value)))
     if records and len(names) <= CACHED_NAMES_MAX:
         _scans[job_id] = _Scan(len(records), records[-1], frozenset(names))
         if len(_scans) > CACHED_JOBS_MAX:

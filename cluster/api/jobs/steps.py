@@ -330,10 +330,10 @@ def _ended(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.S
     is_ahead = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
     if is_ahead and kind == "sleep":
         status = "cancelled" if is_over else "waiting"
-    is_answer = record.kind == records.ANSWER
+    is_answer, value = record.kind == records.ANSWER, bytes(record.value)
     return wire.StepView(
         Raw(record.name), kind, status, number,
-        record.began, Raw(record.value if record.value not in (b"", ABSENT) else b"null"),
+        record.began, Raw(value if value not in (b"", ABSENT) else b"null"),
         None if is_answer else shown(record.event) or None, record.attempt, record.took_ms / 1000,
         None if is_ahead else time_field(record.at_ms),
         time_field(record.at_ms) if is_ahead else None,

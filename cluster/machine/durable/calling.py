@@ -45,7 +45,7 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
     tables, first = state.tables, state.next_job_id
     if move.end is not None:
         functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
-        end_wait(state, row, row.waits[-1], move.end.kind, move.end.value, effects)
+        end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
         return 0
     called = _create(state, job, move, effects)
     if isinstance(called, Rejected):

@@ -5,7 +5,7 @@ Names and values are JSON text, or envelopes of it, which nobody here looks into
 
 from __future__ import annotations
 
-from typing import Annotated, SupportsBytes
+from typing import TYPE_CHECKING, Annotated, Protocol, SupportsBytes
 
 from msgspec import Meta, Struct, msgpack
 
@@ -31,6 +31,15 @@ ROW_BYTES = 200  # of a record or a wait, beside its texts
 Text = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
+if TYPE_CHECKING:  # So that the type checker finds code that takes a handle for bytes.
+
+    class Value(Protocol):
+        def __len__(self) -> int: ...
+        def __bytes__(self) -> bytes: ...
+
+else:
+    Value = Text
+
 
 def _read_value(value: object) -> bytes:
     if not isinstance(value, SupportsBytes):
@@ -46,13 +55,13 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     """Something that a function has behind it. `began`: so many records were there when it
     began. `heard`: the number of its `event`.
 
-    In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). The
-    machine may only take its `len()` and pass it on. Encode records with `encode_with_values`. The
-    API reads values with `step_store.with_values`."""
+    In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). Its
+    `len()` is free. `bytes()` may read from disk, so the machine does that only in rare cases, and
+    the API reads through `step_store.with_values`. Encode records with `encode_with_values`."""
 
     name: Text
     kind: Count
-    value: Text = b""
+    value: Value = b""
     began: Count = 0
     at_ms: Ms = 0
     took_ms: Ms = 0

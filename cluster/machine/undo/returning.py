@@ -249,7 +249,11 @@ def _records_before(function: Function, since_ms: int | None) -> int:
     count = len(function.records)
     while count and since_ms is not None:
         last = function.records[count - 1]
-        if last.kind != BROKEN or last.at_ms < since_ms or status_in(last.value) != "cancelled":
+        if (
+            last.kind != BROKEN
+            or last.at_ms < since_ms
+            or status_in(bytes(last.value)) != "cancelled"
+        ):
             break
         count -= 1
     return count

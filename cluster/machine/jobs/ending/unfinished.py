@@ -122,7 +122,7 @@ def cancelled_for(state: State, job: Job) -> str | None:
     """Why the job was cancelled, if its function is running its clean-up steps."""
     row = state.tables.functions.find(job.id)
     record = None if row is None else row.cancellation()
-    return None if record is None else msgspec.json.decode(record.value, type=str)
+    return None if record is None else msgspec.json.decode(bytes(record.value), type=str)
 
 
 def came_further(state: State, job: Job) -> bool:
