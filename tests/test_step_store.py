@@ -76,6 +76,10 @@ class Replicas:
         return self.store.gauges()["quorate_step_results_disk_bytes"]
 
 
+def effects_of(state: State) -> Effects:
+    return apply(state, c.Batch(1, 1_000, []))[1]
+
+
 def kinds(state: State) -> set[type]:
     rows = state.tables.functions.by_job.values()
     return {type(record.value) for row in rows for record in row.records}
@@ -203,7 +207,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
     replicas, reason = Replicas(tmp_path), "why " * 100
     replicas.tell(AdvanceFunctions(1, [Save(1, 1, 1, Record(b"0", CLEAN_UP))]))
     for state in (replicas.state, replicas.plain):
-        assert begin_clean_up(state, state.tables.jobs.rows_of([1])[0], reason, Effects())
+        assert begin_clean_up(state, state.tables.jobs.rows_of([1])[0], reason, effects_of(state))
     replicas.save()
     await replicas.settle()
     assert isinstance(replicas.state.tables.functions.by_job[1].records[1].value, Spilled)
@@ -218,6 +222,6 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(tmp_p
     assert StepRoom(lambda: state, Settings()).pause_seconds(1) == 0
     room = StepRoom(lambda: state, Settings(step_results_max_mb=1))
     assert room.pause_seconds(1) > 0
-    begin_clean_up(state, state.tables.jobs.rows_of([1])[0], "stop", Effects())
+    begin_clean_up(state, state.tables.jobs.rows_of([1])[0], "stop", effects_of(state))
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
     await replicas.store.idle()
