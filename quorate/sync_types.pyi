@@ -25,7 +25,7 @@ from .wire.event_rules import RuleView
 from .wire.events import SentEvent
 from .wire.forecast import ForecastAnswer
 from .wire.hooks import DeduplicateBy, HookView, Secret, Sender
-from .wire.jobs import JobView, LogEntry, TimelineEvent, Why
+from .wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
 from .wire.keys import AccessView, KeyView, NewKey, Role
 from .wire.limits import LimitView
 from .wire.locks import LockView
@@ -571,8 +571,8 @@ class SyncJobs:
     def cancel(self, job_id: str) -> JobView:
         """Cancels one job. Conflict when it is finished already."""
         ...
-    def retry(self, job_id: str, *, from_step: Name | None=None, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
-        """Runs a failed job again, optionally changed; Conflict when it is no dead letter. What its function had done before `from_step` is kept: see `steps`."""
+    def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
+        """Runs a failed job again, optionally changed; Conflict when it is no dead letter. What its function had done before `from_step` is kept: see `steps`. If the function ran further steps after a failed step, `failed_steps` has to say whether to "repeat" or "keep" that step."""
         ...
     def change(self, job_id: str, *, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
         """Changes a job before it runs; what is left out stays. Conflict once it has started."""
@@ -601,8 +601,8 @@ class SyncJobs:
     def cancel_many(self, ids: Iterable[str] | None=None, **filters: Any) -> Sequence[ItemResult]:
         """Cancels by ids or by filter (status, queue, name, tag, metadata, description)."""
         ...
-    def retry_many(self, ids: Iterable[str] | None=None, **filters: Any) -> Sequence[ItemResult]:
-        """Runs failed jobs again, by ids or by filter."""
+    def retry_many(self, ids: Iterable[str] | None=None, *, failed_steps: FailedSteps='refuse', **filters: Any) -> Sequence[ItemResult]:
+        """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""
         ...
     def status_many(self, ids: Iterable[str] | None=None, *, consistency: Consistency | None=None, **filters: Any) -> Sequence[ItemResult]:
         """The status of many jobs in one request."""
@@ -647,8 +647,8 @@ class SyncDeadLetters:
     def get(self, job_id: str, *, consistency: Consistency | None=None) -> JobView:
         """One dead job."""
         ...
-    def replay(self, ids: Iterable[str] | None=None, *, payload: Any=None, **changes: Any) -> dict[str, Any]:
-        """Runs dead jobs again (all of them without ids), optionally changed."""
+    def replay(self, ids: Iterable[str] | None=None, *, payload: Any=None, failed_steps: FailedSteps='refuse', **changes: Any) -> dict[str, Any]:
+        """Runs dead jobs again (all of them without ids), optionally changed. For `failed_steps` see `Jobs.retry`."""
         ...
     def purge(self, ids: Iterable[str] | None=None) -> int:
         """Forgets dead jobs (all of them without ids); how many."""

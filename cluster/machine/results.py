@@ -48,6 +48,8 @@ class Rejected(IntEnum):
     BACKLOGS_FULL = 85  # too many events of one tenant wait for functions
     EVENTS_LOST = 86  # events that a function asks for were dropped to make room
     TENANT_DELETED = 90  # an undo cannot bring back the jobs of a deleted tenant
+    STEPS_FOLLOWED = 102  # steps followed a failed step of a function, and may be its compensation
+    CALLS_STOPPING = 103  # calls of a failed function still run, and may have to be undone
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Any, Unpack
 
+import msgspec
+
 from .. import payloads
 from ..connection.repeated import or_done
 from ..durable.names import Name
@@ -17,7 +19,7 @@ from ..views import read
 from ..wire.base import Page
 from ..wire.dead_letters import DeadAnswer, PurgeRequest
 from ..wire.durable import SavedStep, name_text
-from ..wire.jobs import JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
+from ..wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
 from ..wire.many_jobs import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from .base import Resource, seconds_for
 from .events import JobEvent, follow
@@ -99,12 +101,14 @@ class Jobs(Resource[JobView]):
         job_id: str,
         *,
         from_step: Name | None = None,
+        failed_steps: FailedSteps = "refuse",
         payload: Any = None,
         **changes: Unpack[SubmitOptions],
     ) -> JobView:
         """Runs a failed job again, optionally changed; Conflict when it is no dead letter. What its
-        function had done before `from_step` is kept: see `steps`."""
-        body = _changes(payload, changes, from_step)
+        function had done before `from_step` is kept: see `steps`. If the function ran further steps
+        after a failed step, `failed_steps` has to say whether to "repeat" or "keep" that step."""
+        body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps) or None
         return await self._ask(JobView, "POST", self._at(job_id, "retry"), body, replayable=False)
 
     async def change(
@@ -186,10 +190,14 @@ class Jobs(Resource[JobView]):
         return await self._bulk("cancel", ids, filters)
 
     async def retry_many(
-        self, ids: Iterable[str] | None = None, **filters: Any
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        failed_steps: FailedSteps = "refuse",
+        **filters: Any,
     ) -> Sequence[ItemResult]:
-        """Runs failed jobs again, by ids or by filter."""
-        return await self._bulk("retry", ids, filters)
+        """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""
+        return await self._bulk("retry", ids, filters, more=_failed_steps(failed_steps))
 
     async def status_many(
         self,
@@ -208,10 +216,12 @@ class Jobs(Resource[JobView]):
         ids: Iterable[str] | None,
         filters: Mapping[str, Any],
         params: Mapping[str, Any] | None = None,
+        more: Mapping[str, Any] | None = None,
     ) -> Sequence[ItemResult]:
         """A second request would not tell what the first has done to jobs that fit a filter."""
         chosen = None if ids is None else list(ids)
-        body = payloads.encode(_selection(chosen, filters))
+        selection = _selection(chosen, filters)
+        body = payloads.encode({**msgspec.to_builtins(selection), **more} if more else selection)
         seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else seconds_for(chosen)
         is_known = verb == "status" or (verb == "cancel" and chosen is not None)
         response = await self._transport.request(
@@ -224,6 +234,11 @@ class Jobs(Resource[JobView]):
             is_done = {each for each, item in now.items() if item.status == CANCELLED}
             items = [now[item.id] if item.id in is_done else item for item in items]
         return items
+
+
+def _failed_steps(choice: str) -> dict[str, Any]:
+    """The default is left out, because nodes of earlier releases do not know the field."""
+    return {} if choice == "refuse" else {"failed_steps": choice}
 
 
 def _changes(
@@ -264,12 +279,18 @@ class DeadLetters(Resource[JobView]):
         return await self._get(job_id, consistency)
 
     async def replay(
-        self, ids: Iterable[str] | None = None, *, payload: Any = None, **changes: Any
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        payload: Any = None,
+        failed_steps: FailedSteps = "refuse",
+        **changes: Any,
     ) -> dict[str, Any]:
-        """Runs dead jobs again (all of them without ids), optionally changed."""
+        """Runs dead jobs again (all of them without ids), optionally changed. For `failed_steps`
+        see `Jobs.retry`."""
         chosen = None if ids is None else list(ids)
         selection = {"all": True} if chosen is None else {"ids": chosen}
-        body = {**selection, **(_changes(payload, changes) or {})}
+        body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
         answer = await self._transport.json(
             "POST", "/v1/dlq/replay", body, replayable=False, answer_seconds=seconds_for(chosen)
         )

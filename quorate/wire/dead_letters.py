@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw
 
 from .base import Answer, Cursor, Request, Time
-from .jobs import JobChangesRequest, JobId
+from .jobs import FailedSteps, JobChangesRequest, JobId
 from .many_jobs import IDS_MAX, EarlierUndo, ItemResult
 from .parsing.job_fields import Instant, Label, WantedMetadata, WantedWords
 from .rules import Broken, Rule, Rules, any_given, exactly_one, not_both, within
@@ -71,6 +71,7 @@ class ReplayRequest(JobChangesRequest):
     all: bool = False
     filter: DeadFilterRequest | None = None
     payload_merge: Annotated[dict[str, Raw], Meta(max_length=10_000)] | None = None
+    failed_steps: FailedSteps = "refuse"
     undo: EarlierUndo = None
     cursor: FurtherOn = None
 

@@ -193,6 +193,21 @@ class RepeatRequest(JobChangesRequest):
     ] = None
 
 
+FailedSteps = Annotated[
+    Literal["refuse", "repeat", "keep"],
+    Meta(
+        description="For a durable function that ran further steps after a failed step: refuse "
+        "the retry, repeat the failed step, or keep its failure and continue after it."
+    ),
+]
+
+
+class JobRetryRequest(RepeatRequest):
+    """`failed_steps` has no effect together with `from_step` or a new payload."""
+
+    failed_steps: FailedSteps = "refuse"
+
+
 class JobPatchRequest(JobChangesRequest):
     """What a change of a pending job says; what is left out stays. `keys` replace all that it has,
     and each keeps its cost if none is said; null takes them away, {} what it wants of a

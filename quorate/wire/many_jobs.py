@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, field
 
 from .base import Answer, Cursor, Request
-from .jobs import JobId, JobRequest, Status
+from .jobs import FailedSteps, JobId, JobRequest, Status
 from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, WantedWords
 from .rules import Broken, Rule, Rules, any_given, exactly_one, left_out, unless, within
 
@@ -67,6 +67,12 @@ class BulkRequest(Request):
     ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
     filter: JobFilterRequest | None = None
     undo: EarlierUndo = None
+
+
+class BulkRetryRequest(BulkRequest):
+    """The dead letters to retry, by `ids` or by `filter`."""
+
+    failed_steps: FailedSteps = "refuse"
 
 
 NOT_ASKED = ("schedule_id", "older_than_seconds")

@@ -38,12 +38,14 @@ from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAlert
 from cluster.machine.audit import trail
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
 from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration, row_name
 from cluster.machine.durable.records import AdvanceFunctions
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.job_changes import CorrectCost
 from cluster.machine.jobs.keys.relays import counted_key
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyCommand, KeyJobs, KeySet
@@ -228,6 +230,8 @@ def _retry(state: State, m: Move) -> c.Command:
         changes = c.JobChanges(b"new", QUEUES[m.c % 2], 1 + m.d % 10, m.a % 3, TIMEOUTS_MS[m.b % 3])
     ids = [pick(list(state.tables.dead), m.a), pick(list(state.tables.jobs), m.b)][: 1 + m.b % 2]
     keeps, release = m.d % 3 if m.c % 4 == 0 else None, (None, "", "4f2c")[m.a % 3]
+    if m.b % 3 and state.level >= ISOLATION:
+        return RetryFunctions(ids, later(state, m.d), changes, keeps, release, failed_steps=m.b % 3)
     return c.RetryJobs(ids, later(state, m.d), changes, keeps, release)
 
 

@@ -2,17 +2,36 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import pytest
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.durable.records import BROKEN, ENDED, AdvanceFunctions, Call, Leave, Wait
+from cluster.machine.durable.records import (
+    BROKEN,
+    COMPLETED,
+    ENDED,
+    FAILED,
+    AdvanceFunctions,
+    Call,
+    Close,
+    Leave,
+    Record,
+    Renew,
+    Save,
+    Wait,
+)
+from cluster.machine.durable.repeating import KEEP, REPEAT
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.changing import version_of
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.job_changes import Remade, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.levels import BILLS, HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import PerJob, Rejected, Result
 from cluster.machine.state import State
@@ -23,11 +42,11 @@ CALLER = JobSpec("refund", priority=2, max_retries=0)
 class Cluster:
     """A state with one worker and a function that runs there as job 1."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = HIGHEST_LEVEL, **group: Any) -> None:
         self.state, self.number = State(), 0
-        self.tell(c.RaiseLevel(HIGHEST_LEVEL))
+        self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("w", 10, ("*",), ("refund", "book", "undo"))))
-        self.tell(c.SubmitJobs([c.JobGroup(CALLER, [b"1"])]))
+        self.tell(c.SubmitJobs([c.JobGroup(CALLER, [b"1"], **group)]))
         self.start(1)
 
     def tell(self, command: c.Command) -> tuple[Result, Effects]:
@@ -44,19 +63,40 @@ class Cluster:
         result, _ = self.tell(c.AssignJobs(1, [*job_ids]))
         assert not getattr(result, "refused", True), result
 
-    def call(self, name: str, undo: bool = True, queue: str = "default", **group: object) -> int:
+    def call(
+        self, name: str, undo: bool = True, queue: str = "default", by: int = 1, **group: object
+    ) -> int:
         """The code; the job is the newest one."""
         self.number += 1
-        spec = JobSpec("book", queue, priority=7)
+        spec, attempt = JobSpec("book", queue, priority=7), self.state.tables.jobs[by].attempt
         callback = Callback(JobSpec("undo"), b'{"of":"%b",' % name.encode()) if undo else None
         move = Call(
-            1, self.attempt, self.number, Wait(self.attempt * 100 + self.number, name.encode()),
+            by, attempt, self.number, Wait(attempt * 100 + self.number, name.encode()),
             [LinkedGroup(spec, [name.encode()], **group)], undo=callback,  # type: ignore[arg-type]
         )  # fmt: skip
         result, _ = self.tell(AdvanceFunctions(1, [move]))
         assert isinstance(result, PerJob)
         assert self.tell(AdvanceFunctions(1, [move]))[0] == result  # the answer was lost
         return result.codes[0]
+
+    def say(self, kind: Any, *fields: Any) -> None:
+        self.number += 1
+        move = kind(1, self.attempt, self.number, *fields)
+        assert self.tell(AdvanceFunctions(1, [move]))[0] == PerJob([0])
+
+    def save(self, *steps: tuple[str, int, int]) -> None:
+        """Each step is its name, its kind, and how many had ended when it began."""
+        for name, kind, began in steps:
+            self.say(Save, Record(name.encode(), kind, b"1", began))
+
+    def retry(self, **fields: Any) -> int:
+        kind = RetryFunctions if "failed_steps" in fields else c.RetryJobs
+        result, _ = self.tell(kind([1], **fields))
+        assert isinstance(result, PerJob)
+        return result.codes[0]
+
+    def names(self) -> list[bytes]:
+        return [each.name for each in self.state.tables.functions.by_job[1].records]
 
     @property
     def attempt(self) -> int:
@@ -181,3 +221,197 @@ def test_a_key_leads_to_the_job_that_has_it(cluster: Cluster) -> None:
     cluster.complete(2)
     assert [kind for _, kind, _ in cluster.records()] == [ENDED, ENDED]
     assert cluster.call("c", **key) == Rejected.JOB_OVER
+
+
+# -- calls that run when their caller gives them up ------------------------------------------------
+
+
+@pytest.fixture
+def booking(cluster: Cluster) -> Cluster:
+    """The flight (job 2) is booked, and the car (job 3) is being booked."""
+    cluster.call("flight")
+    cluster.call("car")
+    cluster.start(2, 3)
+    cluster.complete(2)
+    return cluster
+
+
+BOTH_UNDONE = [(lifecycle.READY, "car", "done"), (lifecycle.SCHEDULED, "flight", "done")]
+
+
+@pytest.mark.parametrize("end", ["fails", "is purged", "is cancelled", "is cancelled with it"])
+def test_a_call_that_completes_after_its_caller_is_undone_first(booking: Cluster, end: str) -> None:
+    if end.startswith("is cancelled"):
+        _, effects = booking.tell(c.CancelJobs([3, 1] if end.endswith("it") else [1]))
+        booking.tell(c.ReleaseJobs(1, [1], [1]))
+    else:
+        effects = booking.fail(1)
+        assert booking.retry() == Rejected.CALLS_STOPPING
+    if end == "is purged":
+        booking.tell(c.PurgeDead([1]))
+    assert (1, 3, 1) in effects.jobs_stopping
+    assert not booking.undos()
+    (ended,) = booking.complete(3).jobs_finished
+    assert ended.job.state == lifecycle.COMPLETED
+    assert booking.undos() == BOTH_UNDONE
+    assert not len(booking.state.tables.callers)
+    if end == "fails":
+        assert not booking.retry() and not booking.names()
+        assert booking.state.tables.jobs[1].state == lifecycle.SCHEDULED, "behind the undos"
+
+
+def test_undos_also_wait_for_the_attempt_of_a_cancelled_caller(booking: Cluster) -> None:
+    booking.tell(c.CancelJobs([1]))
+    booking.complete(3)
+    assert not booking.undos()
+    booking.tell(c.ReleaseJobs(1, [1], [1]))
+    assert booking.undos() == BOTH_UNDONE
+
+
+@pytest.mark.parametrize("how", ["stops", "is handed back", "is cancelled again"])
+def test_a_call_that_does_not_complete_is_not_undone(booking: Cluster, how: str) -> None:
+    booking.fail(1)
+    if how == "is cancelled again":
+        booking.tell(c.CancelJobs([3]))
+        assert 3 in booking.state.tables.jobs, "the request may be a repeated one"
+        later = c.Batch(1, booking.state.now_ms + 31_000, [c.CancelJobs([3])])
+        book(booking.state, c.encode_batch(later))
+        assert 3 not in booking.state.tables.jobs
+    if how == "stops":
+        booking.fail(3)
+    else:
+        booking.tell(c.ReleaseJobs(1, [3], [1]))
+    assert 3 not in booking.state.tables.jobs and 3 not in booking.state.tables.dead
+    assert booking.undos() == [(lifecycle.READY, "flight", "done")]
+
+
+@pytest.mark.parametrize("how", ["stops waiting", "completes", "begins again"])
+def test_a_call_whose_result_nobody_takes_is_undone_alone(booking: Cluster, how: str) -> None:
+    if how == "stops waiting":
+        booking.say(Close, 102)
+    elif how == "completes":
+        booking.complete(1)
+    else:
+        booking.say(Renew, b"2")
+    booking.complete(3)
+    assert booking.undos() == [(lifecycle.READY, "car", "done")]
+
+
+def test_below_level_12_a_running_call_is_cancelled_at_once() -> None:
+    cluster = Cluster(BILLS)
+    cluster.call("car")
+    cluster.start(2)
+    assert [each.job.id for each in cluster.fail(1).jobs_finished] == [1, 2]
+
+
+def share(cluster: Cluster) -> None:
+    """Job 1 has called job 2, which runs. Job 3 is another function."""
+    cluster.call("a", unique_keys=["shared"])
+    cluster.tell(c.SubmitJobs([c.JobGroup(CALLER, [b"2"])]))
+    cluster.start(2, 3)
+
+
+@pytest.mark.parametrize("joins_late", [False, True])
+def test_a_shared_call_lives_while_anybody_waits(cluster: Cluster, joins_late: bool) -> None:
+    share(cluster)
+    if not joins_late:
+        cluster.call("b", by=3, unique_keys=["shared"])
+    _, effects = cluster.tell(c.CancelJobs([1]))
+    assert ((1, 2, 1) in effects.jobs_stopping) == joins_late
+    cluster.tell(c.ReleaseJobs(1, [1], [1]))
+    if joins_late:
+        cluster.call("b", by=3, unique_keys=["shared"])
+    cluster.complete(2)
+    assert [each.kind for each in cluster.state.tables.functions.by_job[3].records] == [ENDED]
+    assert not cluster.undos()
+
+
+@pytest.mark.parametrize("order", [[[1], [3]], [[3], [1]], [[1, 3]], [[3, 1]]])
+def test_a_shared_call_is_stopped_with_its_last_caller(cluster: Cluster, order: Any) -> None:
+    share(cluster)
+    cluster.call("b", by=3, unique_keys=["shared"])
+    for job_ids in order:
+        _, effects = cluster.tell(c.CancelJobs(job_ids))
+        assert ((1, 2, 1) in effects.jobs_stopping) == (job_ids is order[-1])
+    cluster.tell(c.ReleaseJobs(1, [1, 3], [1, 1]))
+    cluster.complete(2)
+    assert len(cluster.undos()) == 1
+
+
+# -- retries after a compensation ------------------------------------------------------------------
+
+SAGA = ("flight", COMPLETED, 0), ("hotel", FAILED, 1), ("cancel flight", COMPLETED, 2)
+
+
+@pytest.mark.parametrize(
+    ("choice", "kept"),
+    [
+        ({"keeps": 0}, []),
+        ({"changes": c.JobChanges(b"2")}, []),
+        ({"failed_steps": REPEAT}, [b"flight", b"cancel flight"]),
+        ({"failed_steps": KEEP}, [b"flight", b"hotel", b"cancel flight"]),
+    ],
+)
+def test_a_retry_after_a_compensation_needs_a_choice(
+    cluster: Cluster, choice: dict[str, Any], kept: list[bytes]
+) -> None:
+    cluster.save(*SAGA, ("mail", FAILED, 3))
+    cluster.fail(1)
+    assert cluster.retry() == Rejected.STEPS_FOLLOWED
+    version = version_of(cluster.state, cluster.state.tables.dead[1].job)
+    remake = RemakeJobs([Remade(1, version, 0)], [CALLER])
+    assert cluster.tell(remake)[0] == PerJob([Rejected.STEPS_FOLLOWED])
+    assert not cluster.retry(**choice)
+    assert cluster.names() == kept
+
+
+def test_steps_beside_a_failed_one_do_not_stop_a_retry(cluster: Cluster) -> None:
+    cluster.save(("hotel", FAILED, 0), ("flight", COMPLETED, 0))
+    cluster.fail(1)
+    assert not cluster.retry()
+    assert cluster.names() == [b"flight"]
+
+
+def test_repairing_the_failed_call_does_not_hide_the_compensation(cluster: Cluster) -> None:
+    cluster.call("hotel", undo=False)
+    cluster.start(2)
+    cluster.fail(2)
+    cluster.save(("cancel flight", COMPLETED, 1))
+    cluster.fail(1)
+    cluster.tell(c.RetryJobs([2]))
+    cluster.start(2)
+    cluster.complete(2)
+    assert cluster.retry() == cluster.retry(failed_steps=KEEP) == Rejected.STEPS_FOLLOWED
+    assert not cluster.retry(failed_steps=REPEAT)
+
+
+# -- a function that has begun counts as running ---------------------------------------------------
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+@pytest.mark.parametrize("mode", range(6))
+def test_every_on_conflict_mode_treats_a_waiting_function_as_running(
+    mode: int, is_woken: bool
+) -> None:
+    running, waiting = (Cluster(unique_keys=["k"], on_conflict=mode) for _ in range(2))
+    waiting.save(("charge", COMPLETED, 0))
+    waiting.say(Leave, 0, 0 if is_woken else 1 << 40)
+    second = c.SubmitJobs([c.JobGroup(CALLER, [b"2"], unique_keys=["k"], on_conflict=mode)])
+    assert waiting.tell(second)[0] == running.tell(second)[0]
+    assert (waiting.state.tables.jobs[1].payload, waiting.names()) == (b"1", [b"charge"])
+    assert all(
+        job.id == 1 or job.state == lifecycle.SCHEDULED
+        for job in waiting.state.tables.jobs.values()
+    )
+
+
+@pytest.mark.parametrize("level", [BILLS, HIGHEST_LEVEL])
+def test_the_payload_of_a_function_that_has_begun_stays(level: int) -> None:
+    cluster = Cluster(level)
+    cluster.save(("charge", COMPLETED, 0))
+    cluster.say(Leave, 0, 1 << 40)
+    version = version_of(cluster.state, cluster.state.tables.jobs[1])
+    cluster.tell(RemakeJobs([Remade(1, version, 0, b"2")], [CALLER]))
+    result, _ = cluster.tell(c.ChangeJob(1, c.JobChanges(b"3")))
+    assert (result == Rejected.NOT_READY) == (level > BILLS)
+    assert cluster.state.tables.jobs[1].payload == (b"1" if level > BILLS else b"3")

@@ -46,6 +46,7 @@ from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.job_changes import CorrectCost, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import AssignNext, Callback, Dependency, LinkedGroup, Needs
@@ -107,6 +108,7 @@ SAMPLES: list[Command] = [
     c.ReleaseJobs(1, [2], [3]),
     c.CancelJobs([1, 2], "why", 3, True),
     c.RetryJobs([1], 2, c.JobChanges(b"p", "q", 3, 4, 5), 6, "4f2c", 7),
+    RetryFunctions([1], 2, c.JobChanges(b"p", "q", 3, 4, 5), 6, "4f2c", 7, 2),
     ExpireOfRelease("4f2c", [1, 2], "why"),
     c.PurgeDead([1, 2], 3),
     BeginUndo("cancel", "ann", "red"),
@@ -397,4 +399,5 @@ def test_refusals_keep_their_numbers() -> None:
         (72, "TOO_LARGE"), (73, "AFTER_REFUSED"), (75, "JOB_OVER"), (76, "CALLED"),
         (84, "BACKLOG_FULL"), (85, "BACKLOGS_FULL"), (86, "EVENTS_LOST"),
         (90, "TENANT_DELETED"),
+        (102, "STEPS_FOLLOWED"), (103, "CALLS_STOPPING"),
     ]  # fmt: skip

@@ -31,6 +31,7 @@ from cluster.machine.durable.records import (
 )
 from cluster.machine.hooks import Hook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.job_changes import ChangeJob, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.jobs.storage.groups import JobGroup
@@ -373,6 +374,7 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     c.PutLinkedSchedule: Sealer._linked_schedule,
     c.TriggerSchedule: Sealer._trigger,
     c.RetryJobs: Sealer._retry,
+    RetryFunctions: Sealer._retry,
     ChangeJob: Sealer._change,
     RemakeJobs: Sealer._remade,
     SubmitWorkflow: Sealer._workflow,

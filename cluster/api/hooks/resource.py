@@ -21,7 +21,7 @@ from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import ADDRESSES_MAX, require_few
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.bodies import decompressed, repaired_text
 from cluster.api.hooks.senders import Delivery, Received, Refused, body_id, documented_headers, read
 from cluster.api.hooks.started import definition_of, request_of, start, starter
@@ -48,6 +48,7 @@ from cluster.machine import views
 from cluster.machine.commands import RetryJobs
 from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
 from cluster.machine.jobs import lifecycle
+from cluster.machine.results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.job_fields import AddressName
@@ -234,8 +235,11 @@ async def _start(
         reason = f"This repeats the delivery that started job {job_id}."
         view = views.job(services.raft.state, job_id)
         if view is not None and view.state == lifecycle.FAILED:
-            await propose(services, RetryJobs([job_id]))
-            reason += " That job had failed, and runs again."
+            (code,) = (await propose(services, RetryJobs([job_id]))).codes
+            if code:
+                reason += f" That job had failed, and stays so: {refusal(Rejected(code)).detail}"
+            else:
+                reason += " That job had failed, and runs again."
         return HookDelivery(str(job_id), False, reason=reason)
     if not result.count:
         reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."

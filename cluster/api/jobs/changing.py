@@ -17,6 +17,7 @@ from cluster.api.jobs.notes import text_of
 from cluster.api.jobs.placement import asked_release, job_keys_of, wants_of
 from cluster.api.jobs.single import retry_command
 from cluster.api.routing import Call, Header, Query, Routes, respond
+from cluster.machine.durable.repeating import has_begun
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.job_changes import ChangeJob
 from cluster.machine.jobs.keys.table import KeySet
@@ -37,6 +38,10 @@ REFUSED = {
     Rejected.FINISHED: "the job has ended: clone it to run it otherwise",
     Rejected.IN_USE: "the job waits for others or for locks: its queue and time stay until then",
 }
+BEGUN = (
+    "The job has started: its function counts as running, also while it waits, so nothing was "
+    "changed. To run it with another payload, cancel it and submit a new job."
+)
 
 WANTS = Wants.__struct_fields__
 
@@ -121,6 +126,8 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     )  # fmt: skip
     async with room_for_jobs(services, 0, wanted):
         result = await services.proposer.propose(command)
+    if result is Rejected.NOT_READY and has_begun(services.raft.state, job_id):
+        raise ProblemError("conflict", BEGUN)
     if isinstance(result, Rejected):
         if result in REFUSED:
             raise ProblemError("conflict", f"{REFUSED[result]}; nothing was changed")

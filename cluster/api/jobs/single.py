@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from aiohttp import web
 from msgspec import UNSET
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.data_keys import tenant_of
 from cluster.actors.services import Services
@@ -15,7 +15,7 @@ from cluster.api.access.decryption import plain
 from cluster.api.access.queues import only_own, require_queue
 from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import own
-from cluster.api.errors import ProblemError, outcome_unknown, refusal
+from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
 from cluster.api.http.client_left import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import room_for_jobs
@@ -64,8 +64,11 @@ from cluster.api.schedules import resource
 from cluster.api.undo.opening import ASKED, UNDO, undo_asked
 from cluster.history import HistoryError
 from cluster.machine import views
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
+from cluster.machine.durable.repeating import KEEP, REPEAT
 from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.links.requests import LinkedGroup
 from cluster.machine.levels import RELAYS
 from cluster.machine.model import changed_spec
@@ -74,7 +77,7 @@ from cluster.machine.views import JobFilter, JobView
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
-from quorate.wire.jobs import JobChangesRequest, JobRequest, RepeatRequest
+from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
 from quorate.wire.parsing.references import has_text_reference, respelled
 from quorate.wire.schedules import ScheduleView
 
@@ -281,10 +284,11 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     tells=(UNDO,),
     problems=("not_retryable",),
 )
-async def retry_job(call: Call[RepeatRequest, Query]) -> web.Response:
+async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
     job_id, step = parse_job_id(call.path("job_id")), call.body.from_step
     await require_seen(call.services, job_id)
     command = retry_command(call.services, [job_id], call.body)
+    command = with_failed_steps(call.services, command, call.body.failed_steps)
     if step is not None:
         view = await find_job(call.services, job_id)
         row = call.services.raft.state.tables.functions.find(job_id)
@@ -295,6 +299,16 @@ async def retry_job(call: Call[RepeatRequest, Query]) -> web.Response:
         undo = await undo_asked(call, "retry jobs")
         require_done(await propose(call.services, replace(command, undo_id=undo.id)))
     return respond(await answer_of(call.services, job_id), headers=undo.headers)
+
+
+def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> RetryJobs:
+    """Below feature level 12 every retry repeats the failed steps. Raises ProblemError."""
+    level = services.raft.feature_level
+    if choice == "keep":
+        require_level(level, ISOLATION, "keeping failed steps needs")
+    if choice == "refuse" or level < ISOLATION:
+        return command
+    return RetryFunctions(**asdict(command), failed_steps=KEEP if choice == "keep" else REPEAT)
 
 
 def retry_command(

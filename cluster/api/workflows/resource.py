@@ -17,7 +17,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.queues import key_as_given, key_known_as
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import shown
-from cluster.api.errors import ProblemError, require_level
+from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_left import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, room_for_jobs
@@ -252,6 +252,9 @@ async def _change(
     result = await services.proposer.propose(command)
     if result in REFUSALS:
         raise ProblemError("conflict", REFUSALS[result])
+    if result is Rejected.STEPS_FOLLOWED or result is Rejected.CALLS_STOPPING:
+        told = f"A failed job of this workflow cannot simply be retried. {refusal(result).detail}"
+        raise ProblemError("conflict", told)
     if result is Rejected.UNKNOWN_JOB:
         raise _unknown(str(workflow_id))
     return await _answer(services, find_workflow(services, str(workflow_id)))

@@ -30,6 +30,13 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     def is_open(self) -> bool:
         return not (self.outcome or self.has_failed)
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the caller has given the call up, so that it is undone if it has completed or
+        still completes. This happens from feature level 12 on, and is stored as a wait that names
+        no job."""
+        return not self.wait.awaited_job
+
 
 class Caller(Struct, array_like=True, gc=False):
     """`calls` by job: what has completed stands behind all that has not, in the order of that."""
@@ -55,7 +62,31 @@ class Callers(Rows[int, Caller]):
     def open_of(self, job_id: int) -> list[int]:
         """The jobs that it has called and that have not ended."""
         row = self._rows.get(job_id)
-        return [] if row is None else [i for i, each in row.calls.items() if each.is_open]
+        calls = row.calls.items() if row is not None else ()
+        return [i for i, each in calls if each.is_open and not each.is_abandoned]
+
+    def stopping_of(self, job_id: int) -> list[int]:
+        """The calls that it has abandoned and that may still complete."""
+        row = self._rows.get(job_id)
+        calls = row.calls.items() if row is not None else ()
+        return [i for i, each in calls if each.is_open and each.is_abandoned]
+
+    def callers_of(self, job_id: int) -> list[Caller]:
+        """The functions that would hear of the end of this job, in the order of their ids."""
+        return [self._rows[each.id] for each in self._watched.of(job_id) if each.kind == CALLS]
+
+    def abandon(self, row: Caller, job_id: int) -> None:
+        called = row.calls[job_id]
+        row.calls[job_id] = replace(called, wait=replace(called.wait, awaited_job=0))
+
+    def let_go(self, job_id: int) -> None:
+        """Forgets the calls of this function, except those that are still to be undone."""
+        row = self._rows.get(job_id)
+        if row is None or not any(each.is_abandoned for each in row.calls.values()):
+            self.drop(job_id)
+            return
+        for called_id in [i for i, each in row.calls.items() if not each.is_abandoned]:
+            self.remove(row, called_id)
 
     def put(self, row: Caller) -> None:
         self._rows[row.job_id] = row
@@ -67,7 +98,10 @@ class Callers(Rows[int, Caller]):
     def add(self, caller: int, job_id: int, called: Called) -> None:
         if caller not in self._rows:
             self.put(Caller(caller, {}))
-        self._rows[caller].calls.setdefault(job_id, called)  # by its key it may be there already
+        calls = self._rows[caller].calls
+        known = calls.setdefault(job_id, called)  # by its key it may be there already
+        if known.is_abandoned:
+            calls[job_id] = replace(called, is_own=known.is_own)
         self._watched.add(job_id, Watcher(CALLS, caller))
 
     def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:

@@ -3,17 +3,24 @@ end is saved in the entry that ends it. So no crash can double a call, or lose w
 
 When a caller ends, its open calls are cancelled. If it has failed for good or was cancelled, the
 others are undone, the latest first.
+
+From feature level 12 on, a call that another function waits for passes to that function instead of
+being cancelled. A running call that has an undo is asked to stop and stays in the table as
+abandoned. If it completes all the same, it is undone. The undos of its caller's other calls wait
+for its end, so that their order holds.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.durable.callers import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cancelling import begin_clean_up
 from cluster.machine.durable.records import BROKEN, ENDED, Call, Function, Wait
-from cluster.machine.durable.repeating import repeat
+from cluster.machine.durable.repeating import REPAIRED, followed, repeat
+from cluster.machine.durable.stopping_calls import ask_to_stop
 from cluster.machine.durable.waking import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
@@ -67,8 +74,23 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
     undo = move.undo and with_queue(state, move.undo, tables.jobs[called].kind.spec.queue)
     tables.callers.add(job.id, called, Called(wait, is_own, undo))
     if not is_own:
+        _adopt(state, job.id, called, effects)
         hurry(state, [called], job.kind.spec.priority, effects)
     return 0
+
+
+def _adopt(state: State, caller: int, job_id: int, effects: Effects) -> None:
+    """If another function has abandoned this job, it is not undone under its new caller."""
+    callers = state.tables.callers
+    for row in callers.callers_of(job_id):
+        if row.calls[job_id].is_abandoned:
+            callers.remove(row, job_id)
+            _make_owner(callers.get(caller), job_id)
+            _undo_abandoned(state, row, effects)
+
+
+def _make_owner(row: Caller, job_id: int) -> None:
+    row.calls[job_id] = replace(row.calls[job_id], is_own=True)
 
 
 def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
@@ -101,6 +123,9 @@ def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effe
     callers, job = state.tables.callers, finished.job
     row = callers.get(watcher.id)
     called, outcome = row.calls[job.id], outcome_json(finished)
+    if called.is_abandoned:
+        _abandoned_ended(state, row, finished, effects)
+        return
     kind = ENDED if job.state == lifecycle.COMPLETED else BROKEN
     if kind == ENDED:
         callers.complete(row, job.id, outcome)
@@ -118,13 +143,37 @@ def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effe
         _correct(state, function, called, outcome)
 
 
+def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Effects) -> None:
+    if finished.job.state == lifecycle.COMPLETED:
+        state.tables.callers.complete(row, finished.job.id, outcome_json(finished))
+    else:
+        state.tables.callers.remove(row, finished.job.id)
+    _undo_abandoned(state, row, effects)
+
+
+def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
+    """Undoes the completed calls that the function has abandoned, once none of them runs."""
+    tables = state.tables
+    if tables.callers.stopping_of(row.job_id) or row.job_id in tables.stopping.by_job:
+        return
+    done = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
+    last_undo = at_once(_create_undos(state, [row.calls[i] for i in done], effects))
+    for job_id in done:
+        tables.callers.remove(row, job_id)
+    if last_undo and row.job_id in tables.dead:
+        _begin_anew(state, row, last_undo)
+    if not row.calls:
+        tables.callers.drop(row.job_id)
+
+
 def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
     """What the caller has died of was repaired: when it lives again, it goes on from there."""
+    handled = followed(row) if state.level >= ISOLATION else 0
     records = tuple(
-        replace(each, kind=ENDED, value=outcome, at_ms=state.now_ms)
+        replace(each, kind=ENDED, value=outcome, at_ms=state.now_ms, heard=REPAIRED * (n < handled))
         if each.kind == BROKEN and each.name == called.wait.name
         else each
-        for each in row.records
+        for n, each in enumerate(row.records)
     )
     functions(state).put_records(row, records)
 
@@ -143,7 +192,7 @@ def wait_again(state: State, watcher: Watcher, job_id: int) -> None:
     """What it died of may live again, too, and is then not called once more."""
     row = functions(state).find(job_id)
     for called_id, called in state.tables.callers.get(job_id).calls.items():
-        if row is None or called_id not in state.tables.jobs:
+        if row is None or called_id not in state.tables.jobs or called.is_abandoned:
             continue
         known = {*(each.name for each in row.records), *(each.name for each in row.waits)}
         if called.wait.name not in known:
@@ -173,15 +222,37 @@ def cancel_calls(state: State, caller: int, why: str, effects: Effects) -> Steps
 def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) -> None:
     """Jobs that others have submitted go on."""
     called, function = row.calls[job_id], functions(state).find(row.job_id)
-    state.tables.callers.remove(row, job_id)
+    if called.is_abandoned:
+        return
     if function is not None:
         for wait in function.waits:
             if wait.awaited_job == job_id:
                 functions(state).close(function, wait)
-    job = state.own(job_id) if called.is_own else None
+    is_last = called.is_own and not _pass_on(state, row, job_id)
+    job = state.own(job_id) if is_last else None
+    may_need_undo = called.undo is not None and state.level >= ISOLATION
     reason = f"job {row.job_id}, which called it, {why}"
     if job is not None and not begin_clean_up(state, job, reason, effects):
-        cancel_one(state, job, reason, effects)
+        if may_need_undo and job.state == lifecycle.RUNNING:
+            ask_to_stop(state, job, effects)
+        else:
+            cancel_one(state, job, reason, effects)
+    if is_last and may_need_undo and job_id in state.tables.jobs:
+        row.calls[job_id] = replace(called, has_failed=False)  # It may be a retried dead letter.
+        state.tables.callers.abandon(row, job_id)
+    else:
+        state.tables.callers.remove(row, job_id)
+
+
+def _pass_on(state: State, row: Caller, job_id: int) -> bool:
+    """Gives the call to another function that waits for it. Returns whether there is one."""
+    for other in state.tables.callers.callers_of(job_id) if state.level >= ISOLATION else ():
+        function = functions(state).find(other.job_id)
+        waits = function.waits if function is not None and other is not row else ()
+        if other.job_id in state.tables.jobs and any(w.awaited_job == job_id for w in waits):
+            _make_owner(other, job_id)
+            return True
+    return False
 
 
 def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:
@@ -200,10 +271,24 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
     done = [each for each in reversed(row.calls.values()) if each.outcome]
     if finished.job.state == lifecycle.COMPLETED or not done:
         if not (has_failed and row.calls):
-            callers.drop(row.job_id)
+            callers.let_go(row.job_id)
+        return
+    if callers.stopping_of(row.job_id):  # They are undone when the last of these has ended.
+        for job_id in [i for i, each in row.calls.items() if each.outcome]:
+            callers.abandon(row, job_id)
+        callers.let_go(row.job_id)
         return
     callers.drop(row.job_id)
-    before, first = 0, state.next_job_id
+    first = state.next_job_id
+    last_undo = yield from _create_undos(state, done, effects)
+    state.tables.undo_log.follow_undos(row.job_id, first, last_undo)
+    if has_failed:
+        _begin_anew(state, row, last_undo)
+
+
+def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[int]:
+    """Each undo waits for the one before it. Returns the id of the last, or 0."""
+    before = 0
     for count, called in enumerate(done, 1):
         assert called.undo is not None
         if before:
@@ -212,9 +297,7 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
             before = create_callbacks(state, called.undo, [called.outcome], effects)[0]
         if count % AT_ONCE == 0:
             yield
-    state.tables.undo_log.follow_undos(row.job_id, first, before)
-    if has_failed:
-        _begin_anew(state, row, before)
+    return before
 
 
 def _begin_anew(state: State, row: Caller, last_undo: int) -> None:

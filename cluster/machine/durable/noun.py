@@ -46,6 +46,20 @@ NOUN = Noun(
             "them, so it cannot get all of them in order. Retry the job to go on with the events "
             "that are left.",
         ),
+        Rejected.STEPS_FOLLOWED: (
+            "not_retryable",
+            "The function ran further steps after a step had failed. If those steps compensated "
+            "for earlier ones, a retry would go on as if the earlier ones still held. Look at "
+            "`quorate jobs steps ID`. To redo what was compensated, use `quorate jobs retry ID "
+            "--from STEP` with the first such step. If nothing was compensated, retry the job "
+            "with `--failed-steps repeat` (`failed_steps` in the API) to run the failed steps "
+            "again, or with `--failed-steps keep` to continue after them.",
+        ),
+        Rejected.CALLS_STOPPING: (
+            "not_retryable",
+            "A job that this function called is still running, and will be undone if it "
+            "completes. Retry when that job has ended.",
+        ),
         Rejected.CALLED: ("conflict", "the function that called this job waits for it no more"),
     },
 )

@@ -16,7 +16,7 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     """What its calls have done stays, whatever becomes of it from now on."""
     table = functions(state)
     at_once(cancel_calls(state, job.id, "began again without it", effects))
-    state.tables.callers.drop(job.id)
+    state.tables.callers.let_go(job.id)
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, ())

@@ -8,17 +8,68 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.durable.records import BROKEN, FAILED, TRIED, Function, Record
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.durable.records import (
+    BROKEN,
+    COMPLETED,
+    ENDED,
+    FAILED,
+    TRIED,
+    Function,
+    Record,
+)
+from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
 AGAIN = (TRIED, FAILED, BROKEN)
+# What a retry does with a failed step that other steps have followed. Those steps may have
+# compensated for earlier ones, and the cluster cannot tell.
+REFUSE, REPEAT, KEEP = range(3)
+# The `heard` of the record of a call that failed, was followed by steps, and has completed since.
+REPAIRED = 1
 
 
-def repeat(state: State, job_id: int, first: int | None = None, *, forgets: bool = False) -> bool:
-    """Keeps the `first` records; without that all but failures, or, if it `forgets`, none. Whether
-    the job has any."""
+def has_begun(state: State, job_id: int) -> bool:
+    """Whether the job's function has begun. It then counts as running, also while it sleeps."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < ISOLATION:
+        return False
+    return bool(row.records or row.waits or row.attempt)
+
+
+def followed(row: Function) -> int:
+    """So many of the first records had been saved before some completed step or call began."""
+    return max((each.began for each in row.records if each.kind in (COMPLETED, ENDED)), default=0)
+
+
+def why_not_repeated(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
+    """Why a retry that keeps the completed steps of this dead letter is refused."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < ISOLATION or failed_steps == REPEAT:
+        return None
+    for record in row.records[: followed(row)]:
+        if _is_repaired(record) or (record.kind in (FAILED, BROKEN) and failed_steps != KEEP):
+            return Rejected.STEPS_FOLLOWED
+    return None
+
+
+def _is_repaired(record: Record) -> bool:
+    return record.kind == ENDED and record.heard == REPAIRED
+
+
+def repeat(
+    state: State,
+    job_id: int,
+    first: int | None = None,
+    *,
+    forgets: bool = False,
+    failed_steps: int = REPEAT,
+) -> bool:
+    """Keeps the `first` records. Without `first` it keeps all but the failures, or none if it
+    `forgets`. With KEEP the failures that steps have followed stay, too. Returns whether the job
+    has a function."""
     table = state.tables.functions
     row = table.find(job_id)
     if row is None:
@@ -29,7 +80,11 @@ def repeat(state: State, job_id: int, first: int | None = None, *, forgets: bool
     if first is not None:  # what had failed by then belongs to the way that it went
         kept = [n < first and each.kind != TRIED for n, each in enumerate(row.records)]
     else:
-        kept = [not forgets and each.kind not in AGAIN for each in row.records]
+        handled = followed(row) if failed_steps == KEEP else 0
+        kept = [
+            not forgets and (each.kind not in AGAIN or (n < handled and each.kind != TRIED))
+            for n, each in enumerate(row.records)
+        ]
     row.heard = _heard(row, kept)
     table.put_records(row, _only(row.records, kept))
     row.restarts, row.away = row.restarts + 1, 0

@@ -13,7 +13,7 @@ import msgspec
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import at_once
 from cluster.machine.durable.calling import cancel_calls
-from cluster.machine.durable.repeating import repeat
+from cluster.machine.durable.repeating import has_begun, repeat
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.job_changes import ChangeJob
@@ -51,6 +51,8 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
         return Rejected.FINISHED if known else Rejected.UNKNOWN_JOB
     if job.state not in PENDING:
         return Rejected.NOT_READY
+    if command.changes.payload is not None and has_begun(state, job.id):
+        return Rejected.NOT_READY  # Its steps have acted on the old payload.
     if command.expected_version not in (0, version_of(state, job)):
         return Rejected.STALE_VERSION
     moves = command.run_at_ms is not None or command.changes.queue is not None

@@ -22,7 +22,12 @@ from cluster.machine.jobs.commands import (
     PostponeJobs,
     ReleaseJobs,
 )
-from cluster.machine.jobs.dead_letters.table import DeadLetters, PurgeDead, RetryJobs
+from cluster.machine.jobs.dead_letters.table import (
+    DeadLetters,
+    PurgeDead,
+    RetryFunctions,
+    RetryJobs,
+)
 from cluster.machine.jobs.ending.stopping import StoppingJobs
 from cluster.machine.jobs.job_changes import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
 from cluster.machine.jobs.keys.relays import Relays, forget_relays
@@ -97,6 +102,7 @@ NOUN = Noun(
             *(JobNotes, NoteJobs, "ChangeJob.notes", "Needs.notes"),
             *(Spending, MeasureJobs),
         ),
+        ISOLATION: (RetryFunctions,),
     },
     tables=(
         *(DeadLetters, DependentTable, CallbackTable, JobKeys, Turns, StoppingJobs, Relays),
@@ -128,6 +134,7 @@ NOUN = Noun(
     audited={
         CancelJobs: "cancel",
         RetryJobs: "retry",
+        RetryFunctions: "retry",
         ChangeJob: "change",
         RemakeJobs: "remake",
         PurgeDead: "purge",

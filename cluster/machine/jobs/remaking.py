@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.registry import reduces
+from cluster.machine.durable.repeating import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.changing import repay, run_at, version_of
 from cluster.machine.jobs.dead_letters.table import RetryJobs, must_stay, revive
@@ -102,7 +103,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
     if job is None:
         known = 0 < each.job_id < state.next_job_id
         return Rejected.FINISHED if known else Rejected.UNKNOWN_JOB
-    if job.state not in PENDING:
+    if job.state not in PENDING or (each.payload is not None and has_begun(state, job.id)):
         return Rejected.NOT_READY
     if version_of(state, job) != each.before:
         return Rejected.STALE_VERSION
@@ -134,7 +135,8 @@ def _replay(
 ) -> Rejected | None:
     if version_of(state, dead.job) != each.before:
         return Rejected.STALE_VERSION
-    if (refused := must_stay(state, dead)) is not None:
+    retry = RetryJobs([each.job_id], 0, JobChanges(each.payload))
+    if (refused := must_stay(state, dead, retry)) is not None:
         return refused
     if not _can_rename(state, dead.job, each.unique_key):
         return Rejected.CONFLICT
@@ -142,7 +144,6 @@ def _replay(
     if each.unique_key and extra is not None and extra.unique_key:
         _free_key(state, extra, each.job_id)
         unique_key = each.unique_key
-    retry = RetryJobs([each.job_id], 0, JobChanges(each.payload))
     revive(state, dead, retry, effects, spec, unique_key)
     _give_needs(state, each)
     return None

@@ -16,7 +16,9 @@ from cluster.machine.commands import (
     SubmitJobs,
     SubmitMixed,
 )
+from cluster.machine.durable import repeating
 from cluster.machine.durable.cancelling import begin_clean_up, cleans_up
+from cluster.machine.durable.stopping_calls import ask_to_stop, must_report
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.in_blocks import cancel_in_blocks
@@ -104,7 +106,8 @@ def _create_one_unique(
         old = state.tables.jobs.row(held.job_id)
         if old is not None:
             is_in_line = state.tables.dependents.before(old.id) > 0
-            if old.state == lifecycle.RUNNING or (is_in_line and is_linked):
+            is_running = old.state == lifecycle.RUNNING or repeating.has_begun(state, old.id)
+            if is_running or (is_in_line and is_linked):
                 # Not under its worker's hands, nor by one that would wait for others instead.
                 return held.job_id
             cancel_one(state, old, "replaced", effects)
@@ -131,6 +134,11 @@ def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
     return {i for i in job_ids if i in functions and cleans_up(state, i)} if functions else set()
 
 
+def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
+    """The running calls among these that may still complete, and would then need their undo."""
+    return {i for i in job_ids if must_report(state, i)} if len(state.tables.callers) else set()
+
+
 @reduces(CancelJobs)
 def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
@@ -145,6 +153,8 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         rows = state.own_all(some)
         has_begun = _begun(rows) if command.only_pending else ()
         cleaning = _cleaning_up(state, some)
+        calls = _calls_to_stop(state, some)
+        cleaning |= calls
         if command.undo_id:  # A cancellation whose clean-up runs cannot be taken back.
             live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
             yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
@@ -159,7 +169,9 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
             if job_id in has_begun:
                 codes.append(int(Rejected.NOT_READY))
                 continue
-            if job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
+            if job_id in calls and not cleans_up(state, job_id):
+                ask_to_stop(state, job, effects)
+            elif job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
                 cancel_one(state, job, command.reason, effects)
             codes.append(0)
     return PerJob(codes)

@@ -53,7 +53,7 @@ def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift:
     if not is_named(extra.expires_at_ms):
         extra.expires_at_ms = shift.due(extra.expires_at_ms, waits_since_ms)
     extra.deadline_ms = shift.due(extra.deadline_ms, created_ms)
-    extra.stop_by_ms = shift.due(extra.stop_by_ms, shift.from_ms)  # half a minute, at most
+    extra.stop_by_ms = shift.due(extra.stop_by_ms, shift.from_ms)
     if extra.attempts is not None:
         extra.attempts = _attempts(extra.attempts, shift)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
+from cluster.machine.durable.repeating import why_not_repeated
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import forget_dead, go_on
@@ -92,6 +93,8 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
     failed = _to_repeat(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
         return Rejected.NOT_DEAD
+    if command.failed_only and not flow.undoes and (refused := _why_not(state, flow, failed)):
+        return refused
     was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
     is_whole = not command.failed_only or (was_undone and state.level >= HOLDS)
     reopen(state, flow)
@@ -115,6 +118,18 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         yield
     yield from advance(state, flow, effects)
     return DONE
+
+
+def _why_not(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
+    """Why the durable function of one of these steps cannot go on where it failed."""
+    for place in sorted(places):
+        step = flow.steps[place]
+        for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
+            if state.tables.callers.stopping_of(job_id):
+                return Rejected.CALLS_STOPPING
+            if refused := why_not_repeated(state, job_id):
+                return refused
+    return None
 
 
 def _to_repeat(state: State, flow: Workflow) -> set[int]:

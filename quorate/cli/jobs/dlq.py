@@ -15,6 +15,7 @@ from ..pages import first_of
 from ..progress import progress
 from ..undo import way_back_for_many, way_back_from
 from .needs import metadata_option
+from .steps import explain_refusals, failed_steps_of, failed_steps_option
 
 if TYPE_CHECKING:
     from ...client import Client
@@ -47,6 +48,7 @@ def add(verbs: Commands) -> None:
         option(parser, "--group", scope="dlq", help="all of one cause, see `dlq groups`")
         if verb == "replay":
             option(parser, "--merge", scope="dlq", help=MERGE)
+            failed_steps_option(parser)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
@@ -76,7 +78,7 @@ async def run_groups(client: Client, args: Namespace) -> Shown:
 def run_replay(args: argparse.Namespace) -> int:
     """quorate dlq replay"""
     changes = {} if args.merge is None else {"payload_merge": json_value(args.merge)}
-    return _post(args, "replay", "run again:", changes)
+    return _post(args, "replay", "run again:", changes | failed_steps_of(args))
 
 
 def run_purge(args: argparse.Namespace) -> int:
@@ -106,6 +108,8 @@ def _post(
     left = "; there are more, run it again" if answer["more"] else ""
     told = f"{past} {answer['count']} jobs{left}{way_back_for_many(args, answer.get('undo'))}"
     print_done(args, told, answer)
+    if verb == "replay" and not args.ids:
+        explain_refusals(answer["items"])
     failed = [each for each in answer["items"] if not each["ok"]] if args.ids else []
     for each in failed:
         complain(f"job {each['id']}: {each.get('detail') or each.get('code')}")

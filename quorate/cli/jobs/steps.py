@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
 from ..answers import Shown, ask, plain
 from ..one_by_one import do_each
 from ..options import Commands, UsageError, with_client
-from ..output import print_done, print_rows, wants_json
+from ..output import complain, print_done, print_rows, wants_json
 from .needs import release_of
 
 if TYPE_CHECKING:
@@ -24,6 +25,33 @@ def add(verbs: Commands) -> None:
     ask(verbs, "steps", run_steps, "what a function has done, and what it waits for").add_argument(
         "id"
     )
+
+
+def failed_steps_option(parser: ArgumentParser) -> None:
+    """Declares --failed-steps, which `jobs retry` and `dlq replay` share."""
+    parser.add_argument(
+        "--failed-steps",
+        choices=("repeat", "keep"),
+        help="if a function ran further steps after a failed one: run the failed step again, or "
+        "keep its failure and continue after it",
+    )
+
+
+def failed_steps_of(args: Namespace) -> dict[str, Any]:
+    """The part of the request that --failed-steps stands for."""
+    choice = getattr(args, "failed_steps", None)
+    return {} if choice is None else {"failed_steps": choice}
+
+
+def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
+    """Says which of the dead letters that a filter chose were not retried, and why."""
+    by_reason: dict[str, list[str]] = {}
+    for each in items:
+        if not each["ok"]:
+            by_reason.setdefault(each.get("detail") or each["code"], []).append(each["id"])
+    for reason, ids in by_reason.items():
+        shown = ", ".join(ids[:NAMES_TOLD_MAX]) + (", ..." if len(ids) > NAMES_TOLD_MAX else "")
+        complain(f"{len(ids)} not retried ({shown}): {reason}")
 
 
 async def run_steps(client: Client, args: Namespace) -> Shown:
@@ -49,6 +77,8 @@ def retry_from(args: Namespace, step: str) -> int:
     """quorate jobs retry --from"""
     if not args.ids or not step:
         raise UsageError("--from takes the name of a step and ids of jobs, no filter")
+    if failed_steps_of(args):
+        raise UsageError("--from already says which steps run again: leave out --failed-steps")
 
     release = release_of(args)
 

@@ -88,6 +88,7 @@ def add(verbs: Commands) -> None:
     from_step = "keep what had ended before this step began: see `jobs steps`"
     retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
     retry.add_argument("--release", help="with ids: at workers of this release; left out, of any")
+    steps.failed_steps_option(retry)
     steps.add(verbs)
     clones.add(verbs)
     change = leaf(verbs, "change", run_change, "change a job before it runs")
@@ -221,7 +222,7 @@ async def run_timeline(client: Client, args: Namespace) -> Shown:
 async def _act_on_all(
     client: Client,
     verb: str,
-    wanted: dict[str, Any],
+    chosen: dict[str, Any],
     told: dict[str, Any],
     tell: Callable[[int], None],
 ) -> None:
@@ -229,7 +230,7 @@ async def _act_on_all(
     at most."""
     more = True
     while more:
-        body = {"filter": wanted} | ({"undo": told["undo"]} if "undo" in told else {})
+        body = chosen | ({"undo": told["undo"]} if "undo" in told else {})
         path = f"/v1/jobs/{verb}"  # a lost answer is the only one that tells how many it were
         answer = await client.transport.json(
             "POST", path, body, replayable=False, answer_seconds=60.0
@@ -246,6 +247,8 @@ async def _act_on_all(
             complain(
                 f"others are left behind {len(refused)} of which none can: {refused[0]['detail']}"
             )
+        elif verb == "retry" and not more:
+            steps.explain_refusals(refused)
 
 
 def run_cancel(args: argparse.Namespace) -> int:
@@ -280,7 +283,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
     if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
         body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
-        body["dry_run"] = True
+        body |= {"dry_run": True, **steps.failed_steps_of(args)}
         answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, more = len(answer["items"]), answer["more"]
         jobs = f"{'more than ' * more}{count} jobs"
@@ -290,13 +293,15 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
     if wanted:
         told: dict[str, Any] = {"count": 0}
         with progress(lambda: way_back_from(told.get("undo"))) as tell:
-            with_client(args, lambda client: _act_on_all(client, verb, wanted, told, tell))
+            chosen = {"filter": wanted, **steps.failed_steps_of(args)}
+            with_client(args, lambda client: _act_on_all(client, verb, chosen, told, tell))
         print_done(
             args, f"{past} {told['count']} jobs{way_back_for_many(args, told.get('undo'))}", told
         )
         return 0
 
     asked = release_of(args) if verb == "retry" else None
+    asked = {**(asked or {}), **steps.failed_steps_of(args)} or None
 
     async def act_on_each(client: Client) -> int:
         from ... import payloads

@@ -26,7 +26,7 @@ from cluster.api.jobs.lookup import (
 from cluster.api.jobs.many.bulk import items_of
 from cluster.api.jobs.many.payload_merge import replay_merged
 from cluster.api.jobs.many.selection import Selection, seen_by_ids
-from cluster.api.jobs.single import retry_command
+from cluster.api.jobs.single import retry_command, with_failed_steps
 from cluster.api.jobs.submission import MANY_PATIENCE_S, propose_in_parts
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
@@ -147,6 +147,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     chosen = await _chosen(services, request)
     valid = chosen.valid()
     command = retry_command(services, valid, request)
+    command = with_failed_steps(services, command, request.failed_steps)
     async with room_for_jobs(services, len(valid)):
         undo = await open_undo(services, "replay dead letters", len(valid), request.undo)
         command = replace(command, undo_id=undo.id)

@@ -28,18 +28,27 @@ from cluster.api.jobs.many.selection import (
     live_by_filter,
     seen_by_ids,
 )
-from cluster.api.jobs.single import retry_command
+from cluster.api.jobs.single import retry_command, with_failed_steps
 from cluster.api.jobs.submission import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.opening import open_undo
 from cluster.machine import views
-from cluster.machine.commands import CancelJobs
+from cluster.machine.commands import CancelJobs, RetryJobs
+from cluster.machine.durable.repeating import why_not_repeated
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters.table import failed_steps_of
 from cluster.machine.levels import RELAYS
 from cluster.machine.results import Rejected
 from cluster.machine.views import JobFilter
 from quorate.wire.jobs import JobChangesRequest
-from quorate.wire.many_jobs import IDS_MAX, BulkAnswer, BulkRequest, ItemResult, StatusRequest
+from quorate.wire.many_jobs import (
+    IDS_MAX,
+    BulkAnswer,
+    BulkRequest,
+    BulkRetryRequest,
+    ItemResult,
+    StatusRequest,
+)
 
 LOOKED_UP = 250  # jobs of a filter at a time: each may be in three places
 
@@ -83,12 +92,15 @@ async def items_of(
     return items
 
 
-async def _would_be(services: Services, chosen: Selection, *, is_dead: bool) -> BulkAnswer:
-    """Those to which it can be done: dead letters, or jobs that are not over."""
+async def _would_be(services: Services, chosen: Selection, retry: RetryJobs | None) -> BulkAnswer:
+    """The dead letters that `retry` would bring back. Without it, the jobs that are not over."""
+    state, is_dead = services.raft.state, retry is not None
     items, slices = list[ItemResult](), Slices(services.clock)
     for job_id in chosen.valid():
         await slices.step()
-        view = views.job(services.raft.state, job_id)
+        view = views.job(state, job_id)
+        if retry is not None and why_not_repeated(state, job_id, failed_steps_of(retry)):
+            continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
     return BulkAnswer(items, chosen.more)
@@ -113,7 +125,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
     chosen = await select(services, call.body, live_by_filter)
     if call.body.dry_run:
-        return await _would_be(services, chosen, is_dead=False)
+        return await _would_be(services, chosen, None)
     valid = chosen.valid()
     undo = await open_undo(services, "cancel jobs", len(valid), call.body.undo)
     is_pending = call.body.filter is not None and call.body.filter.status == "pending"
@@ -131,15 +143,17 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     once=True,
     patience_s=MANY_PATIENCE_S,
 )
-async def retry_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
+async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services
     chosen = await select(services, call.body, dead_by_filter)
+    command = retry_command(services, [], JobChangesRequest())
+    command = with_failed_steps(services, command, call.body.failed_steps)
     if call.body.dry_run:
-        return await _would_be(services, chosen, is_dead=True)
+        return await _would_be(services, chosen, command)
     valid = chosen.valid()
     async with room_for_jobs(services, len(valid)):
         undo = await open_undo(services, "retry jobs", len(valid), call.body.undo)
-        command = replace(retry_command(services, [], JobChangesRequest()), undo_id=undo.id)
+        command = replace(command, undo_id=undo.id)
         codes = await propose_in_parts(services, lambda part: replace(command, job_ids=part), valid)
     items = await items_of(services, chosen, codes, "pending")
     return BulkAnswer(items, chosen.more, undo.told(codes))

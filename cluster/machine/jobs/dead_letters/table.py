@@ -16,7 +16,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.base.records import lists_by_weight
 from cluster.machine.base.registry import reduces
-from cluster.machine.durable.repeating import repeat
+from cluster.machine.durable.repeating import REFUSE, repeat, why_not_repeated
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.releases import ask_release
 from cluster.machine.jobs.keys.unique import can_hold_again, hold_again
@@ -83,6 +83,17 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
     keeps: Count | None = None
     release: str | None = None
     undo_id: Id = 0
+
+
+class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
+    """A retry that says what becomes of failed steps that other steps have followed. For the values
+    see `durable/repeating.py`."""
+
+    failed_steps: Count = REFUSE
+
+
+def failed_steps_of(command: RetryJobs) -> int:
+    return command.failed_steps if isinstance(command, RetryFunctions) else REFUSE
 
 
 class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
@@ -223,6 +234,7 @@ def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
 
 
 @reduces(RetryJobs)
+@reduces(RetryFunctions)
 def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.writes_to = command.undo_id
@@ -241,19 +253,23 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
     dead = state.tables.dead.get(job_id)
     if dead is None:
         return int(_why_not_dead(state, job_id))
-    refused = must_stay(state, dead)
+    refused = must_stay(state, dead, command)
     if refused is None:
         revive(state, dead, command, effects)
     return int(refused or 0)
 
 
-def must_stay(state: State, dead: DeadJob) -> Rejected | None:
+def must_stay(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Why a dead letter cannot live again."""
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and watchers.must_stay_dead(state, job_id):
         return Rejected.UNDONE
     if extra is not None and not can_hold_again(state, extra, job_id):
         return Rejected.CONFLICT
+    if state.tables.callers.stopping_of(job_id):
+        return Rejected.CALLS_STOPPING
+    if command.keeps is None and command.changes.payload is None:
+        return why_not_repeated(state, job_id, failed_steps_of(command))
     return None
 
 
@@ -283,7 +299,8 @@ def revive(
     job.kind = kind
     if command.changes.payload is not None:
         job.payload = command.changes.payload
-    repeat(state, job.id, command.keeps, forgets=command.changes.payload is not None)
+    forgets = command.changes.payload is not None
+    repeat(state, job.id, command.keeps, forgets=forgets, failed_steps=failed_steps_of(command))
     if command.release is not None:
         ask_release(tables.job_keys, job.id, command.release)
     job.failures = 0
@@ -368,7 +385,7 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
         tables.spending.pop(job_id, None)
         tables.checkpoints.drop(job_id)
         tables.functions.drop(job_id)
-        tables.callers.drop(job_id)
+        tables.callers.let_go(job_id)
         tables.turns.forget(job_id)
     return gone
 

@@ -208,7 +208,10 @@ def _was_asked_to_stop(job: Job) -> bool:
 def _end_as_asked(state: State, job: Job, message: str, log: str, effects: Effects) -> None:
     """The worker says that the run stopped, in whatever words."""
     state.totals.cancelled += 1
-    text = message or "stopped for a newer occurrence of its schedule"
+    is_run = job.extra is not None and bool(job.extra.schedule_id)
+    is_call = not is_run and bool(state.tables.callers.callers_of(job.id))
+    usual = "stopped, as asked" if is_call else "stopped for a newer occurrence of its schedule"
+    text = message or usual
     finished = Finished(job, state.now_ms, None, "cancelled", text, log)
     state.finish(job, CANCEL[job.state], finished, effects)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster.machine.durable.repeating import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.lines import next_before
 from cluster.machine.jobs.keys.unique import hold_unique
@@ -43,7 +44,7 @@ def submit_following(
     held = state.tables.uniques.get(key)
     live = state.tables.jobs.get(held.job_id) if held is not None else None
     is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
-    if group.on_conflict == ON_CONFLICT_AFTER and live is not None and _has_not_begun(live):
+    if group.on_conflict == ON_CONFLICT_AFTER and live is not None and _is_unstarted(state, live):
         own = state.own(live.id)
         assert own is not None
         own.payload = payload
@@ -66,8 +67,10 @@ def take_place(
     return job_id
 
 
-def _has_not_begun(job: Job) -> bool:
-    return job.state in (lifecycle.SCHEDULED, lifecycle.READY) and not job.attempt
+def _is_unstarted(state: State, job: Job) -> bool:
+    """A clone may have steps behind it before its first attempt."""
+    is_new = job.state in (lifecycle.SCHEDULED, lifecycle.READY) and not job.attempt
+    return is_new and not has_begun(state, job.id)
 
 
 def _create(

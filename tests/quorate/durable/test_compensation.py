@@ -1,0 +1,107 @@
+"""Compensation with a real node: calls that finish late, and retries after a saga."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from quorate import Context, JobFailed, NonRetryable, QuorateError, Scheduler, Worker
+from quorate.cli import main
+from quorate.testing import local_node
+
+
+async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -> None:
+    began, undone = threading.Event(), asyncio.Event()
+    async with local_node() as url:
+        app = Scheduler(url)
+        await app.client.upgrade()
+
+        @app.task()
+        async def cancel_car(job: dict[str, object]) -> None:
+            assert job["output"] == "car 7"
+            undone.set()
+
+        @app.task(undo=cancel_car)
+        def car(ctx: Context) -> str:
+            began.set()
+            while not ctx.cancelled:
+                threading.Event().wait(0.01)
+            return "car 7"
+
+        @app.task()
+        def hotel() -> None:
+            began.wait(20)
+            raise NonRetryable("full")
+
+        @app.task(max_retries=0)
+        async def trip(ctx: Context) -> None:
+            await asyncio.gather(ctx.call("car", car), ctx.call("hotel", hotel))
+
+        async with Worker(app):
+            with pytest.raises(JobFailed):
+                await (await trip.submit()).result(20)
+            await asyncio.wait_for(undone.wait(), 20)
+            assert [job.status async for job in app.client.jobs.list(name="car")] == ["completed"]
+        await app.close()
+
+
+async def test_a_retry_after_a_saga_is_refused_until_it_says_how(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    done: list[str] = []
+    full = True
+
+    async def do(what: str) -> None:
+        done.append(what)
+        if what == "hotel" and full:
+            raise NonRetryable("full")
+
+    async with local_node() as url:
+        app = Scheduler(url)
+        client = app.client
+        await client.upgrade()
+
+        async def cli(*argv: str) -> str:
+            await asyncio.to_thread(main, [*argv, "--nodes", url])
+            return capsys.readouterr().err
+
+        @app.task(max_retries=0)
+        async def trip(ctx: Context) -> str:
+            await ctx.run("flight", do, "flight")
+            try:
+                await ctx.run("hotel", do, "hotel")
+            except NonRetryable:
+                await ctx.run("cancel flight", do, "cancel flight")
+                raise
+            return "booked"
+
+        async def fails(job_id: str) -> None:
+            with pytest.raises(JobFailed, match="full"):
+                await app.handle(job_id).result(20)
+
+        async with Worker(app):
+            job = await trip.submit()
+            await fails(job.id)
+            with pytest.raises(QuorateError, match="--from STEP"):
+                await client.jobs.retry(job.id)
+            (item,) = await client.jobs.retry_many([job.id])
+            assert not item.ok and "--from STEP" in str(item.detail)
+            assert "--from STEP" in await cli("jobs", "retry", "--name", "trip")
+            assert "--from STEP" in await cli("dlq", "replay", "--all")
+
+            assert not await cli("jobs", "retry", job.id, "--failed-steps", "keep")
+            await fails(job.id)
+            assert (await client.dlq.replay([job.id], failed_steps="keep"))["count"] == 1
+            await fails(job.id)
+            assert done == ["flight", "hotel", "cancel flight"]
+            assert (await client.jobs.retry_many([job.id], failed_steps="repeat"))[0].ok
+            await fails(job.id)
+            assert done[3:] == ["hotel"]
+
+            full = False
+            await client.jobs.retry(job.id, from_step="flight")
+            assert await app.handle(job.id).result(20) == "booked"
+            assert done[4:] == ["flight", "hotel"]
+        await app.close()
