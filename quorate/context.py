@@ -355,7 +355,7 @@ class Context(Calls):
 
         return send(self, piece)
 
-    def pass_piece(self, step: bytes, text: bytes) -> Awaitable[None]:
+    def pass_piece(self, step: bytes, text: bytes | None) -> Awaitable[None]:
         """A piece as it is sent. Outside of a worker nobody reads it."""
         from .durable.sending import DONE
 

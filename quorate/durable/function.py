@@ -705,6 +705,8 @@ class Function:
         await self._go_on(step)
         began = self.known
         tries = Tries(self._context, key, options)
+        for earlier in self._past.earlier_names(key):  # Readers know its pieces by these names.
+            sending.void(self._context, earlier)
         if found is not None:  # it has failed so far
             tries.go_on_after(found.result)
             await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)

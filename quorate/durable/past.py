@@ -155,6 +155,13 @@ class Past:
         key = names.read(name)
         return self._renamed.get(key, key)
 
+    def earlier_names(self, key: bytes) -> list[bytes]:
+        """The names that `ctx.renamed` has given for this step, the latest first."""
+        names = [key]
+        while (before := self._first_names.get(names[-1], key)) not in names:
+            names.append(before)
+        return names[1:]
+
     def first_name(self, key: bytes) -> bytes:
         """The one that earlier releases of the code have used."""
         return self._first_names.get(key, key)

@@ -180,6 +180,11 @@ class Sending:
         self.said = max(number, self._first)
 
     @property
+    def end(self) -> int:
+        """The number after that of the last piece."""
+        return self._first + len(self._kept)
+
+    @property
     def oldest(self) -> int:
         """The number of the first piece that is still here."""
         return self._first
@@ -215,6 +220,8 @@ def void(context: Context, step: bytes) -> None:
     """The step runs again: what it has sent does not count."""
     if (sending := context.sending) is not None:
         sending.put(step, None)
+    elif context.attempt > 1:  # An earlier attempt may have sent something.
+        context.pass_piece(step, None)
 
 
 async def settled(context: Context) -> None:

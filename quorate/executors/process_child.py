@@ -82,7 +82,7 @@ class Port:
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.send(wire.Checkpoint(state))
 
-    def send_piece(self, context: Context, step: bytes, text: bytes) -> Awaitable[None]:
+    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Waits when the worker does not read, as it does while there is no room."""
         self.send(wire.Piece(text, step))
         return DONE

@@ -68,8 +68,9 @@ class RecordingPort:
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.checkpoints.append(state)
 
-    def send_piece(self, context: Context, step: bytes, text: bytes) -> Awaitable[None]:
-        self.pieces.append(msgspec.json.decode(text))
+    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
+        if text is not None:
+            self.pieces.append(msgspec.json.decode(text))
         return DONE
 
     def report_used(self, context: Context, name: str, amount: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 
 from msgspec import UNSET, Raw
 
@@ -199,5 +200,9 @@ class PiecePoster:
                     is_over = group is None
         except QuorateError:
             sending.drop()  # another worker has the job by now, or the node is of an older release
+            if sending.is_over:  # A new leader needs to know where the attempt has ended.
+                with suppress(QuorateError):
+                    last = PiecesRequest([], sending.end, sending.end, UNSET, False, True, key[1])
+                    await self._put(key[0], last)
         finally:
             del self._under_way[key]

@@ -61,7 +61,7 @@ class JobPort:
         """Queues a live log line; from any thread."""
         self._on_loop(lambda: self._outbox.log(context.key, text))
 
-    def send_piece(self, context: Context, step: bytes, text: bytes) -> Awaitable[None]:
+    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a piece; from any thread. A thread waits here while there is no room, who is on
         the loop by what he gets."""
         sending = self._outbox.pieces.of(context.key, self._on_loop)

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import pytest
 
 from cluster.actors.workers import pieces
-from quorate import Context, JobFailed, Restart, Scheduler, Worker
+from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
 from quorate.durable import sending
 from quorate.testing import local_node
 
@@ -159,3 +159,44 @@ async def test_a_job_waits_while_it_is_ahead_of_the_cluster(
             with pytest.raises(JobFailed, match=r"write `await ctx.send\(...\)`"):
                 await (await without_waiting.submit(1_000)).result()
         await app.close()
+
+
+def _write(ctx: Context, words: list[str]) -> None:
+    for word in words:
+        ctx.send(word)
+    if ctx.attempt == 1:
+        raise SystemExit  # The step is cut off, and nothing is saved of it.
+
+
+async def _write_async(ctx: Context, words: list[str]) -> None:
+    for word in words:
+        await ctx.send(word)
+    if ctx.attempt == 1:
+        raise asyncio.CancelledError
+
+
+@app.task(max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.01})
+async def renames(words: list[str], ctx: Context) -> None:
+    if ctx.attempt == 1:
+        await ctx.run("draft", _write_async, ctx, ["a"])
+    ctx.renamed("draft", "text")
+    ctx.renamed("text", "answer")
+    await ctx.run("answer", _write_async, ctx, words)
+
+
+@app.task(kind="process", max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.01})
+def renames_in_process(words: list[str], ctx: SyncContext) -> None:
+    if ctx.attempt == 1:
+        ctx.run("draft", _write, ctx, ["a"])
+    ctx.renamed("draft", "answer")
+    ctx.run("answer", _write, ctx, words)
+
+
+async def test_a_step_that_was_renamed_voids_what_it_sent_under_its_old_name() -> None:
+    async with local_node() as url:
+        app.use_nodes([url])
+        async with Worker(app):
+            for task in renames, renames_in_process:
+                for words in ["a", "b"], []:
+                    told = [piece async for piece in (await task.submit(words)).stream()]
+                    assert told == ["a", Restart("draft"), *words]

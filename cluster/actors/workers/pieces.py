@@ -4,18 +4,22 @@ a minute after its end.
 Each piece has a place: the attempt that sent it and its number there. Readers say how far they have
 come, so any of them can go on at the next leader, whom the workers tell what they have kept. What
 is no more here is told as a gap.
+
+A new leader takes no pieces of attempts that are over, but it notes how many each of them has sent.
+So a reader who has all of them goes on without a gap.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
 from msgspec import Raw, Struct
 
 from cluster.machine.effects import Effects
+from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import PiecesItem
@@ -28,6 +32,7 @@ PIECE_BYTES, PART_BYTES = 48, 300  # that each takes beside its text
 TOLD_BYTES = 64 << 10  # at a time
 PAUSE_S = 0.005  # between two times that readers are told what is new
 PAUSE_FOR_EACH_S = 50e-6  # and as much longer for each reader: so they take half a core at most
+ENDS_MAX = 1_000  # attempts of one job whose ends are noted
 YOUNG_S = 15.0  # so long after an election workers may still have to tell what jobs have sent
 
 Place = tuple[int, int]  # attempt, number; all before attempt 2 is (2, 0)
@@ -197,6 +202,7 @@ class PieceBoard:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._sent: dict[Key, Sent] = {}
+        self._ends: dict[int, dict[int, int]] = {}  # By job and attempt, how many pieces it sent.
         self._size = 0
         self._readers: dict[int, set[asyncio.Event]] = {}
         self._readers_count = 0
@@ -217,6 +223,8 @@ class PieceBoard:
         for item in items:
             key: Key = item.job_id
             job = jobs.get(item.job_id)
+            if item.is_last:
+                self.note_end(item.job_id, item.attempt, item.number - 1)
             if job is None:
                 if item.job_id in self._sent:
                     continue  # all that it has sent came before its end
@@ -236,6 +244,20 @@ class PieceBoard:
             loop = asyncio.get_running_loop()
             pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
             self._timer = loop.call_at(max(self._told_s + pause_s, loop.time()), self._tell)
+
+    def note_end(self, job_id: int, attempt: int, count: int) -> None:
+        """A worker says how many pieces an attempt has sent. It counts if the attempt is over."""
+        job = self._raft.state.tables.jobs.get(job_id)
+        if job is not None and attempt >= job.attempt + (job.state != RUNNING):
+            return  # It runs, or has not begun.
+        if job_id not in self._ends:
+            if len(self._ends) >= JOBS_MAX:
+                del self._ends[next(iter(self._ends))]
+            asyncio.get_running_loop().call_later(KEPT_S, self._ends.pop, job_id, None)
+        ends = self._ends.setdefault(job_id, {})
+        if len(ends) < ENDS_MAX:
+            ends.setdefault(attempt, count)
+        self._wake(job_id)
 
     def next_of(self, job_id: int, attempt: int) -> int:
         """The number of the first piece of this attempt that is not known."""
@@ -284,6 +306,15 @@ class PieceBoard:
         """What the job has sent, whose last attempt is this one."""
         return self._sent.get(job_id) or self._sent.get((job_id, worker_id, attempt))
 
+    def ends_of(self, job_id: int) -> Mapping[int, int]:
+        """How many pieces the attempts have sent whose workers have reported their end lately."""
+        return self._ends.get(job_id, {})
+
+    def has_led_since(self, at_ms: int) -> bool:
+        """Whether this node was the leader at that time already."""
+        led_s = asyncio.get_running_loop().time() - self._leads_since_s
+        return self._raft.now_ms - at_ms <= led_s * 1000
+
     @property
     def is_young(self) -> bool:
         """Whether workers may still have to tell this leader what jobs have sent."""
@@ -322,6 +353,7 @@ class PieceBoard:
 
     def _on_leadership(self, leads: bool) -> None:
         self._sent.clear()
+        self._ends.clear()
         self._size = 0
         self._leads_since_ms = self._raft.state.now_ms
         if leads:

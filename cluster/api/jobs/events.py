@@ -16,7 +16,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services import Services
-from cluster.actors.workers.pieces import START, Place, Sent
+from cluster.actors.workers.pieces import KEPT_S, START, Place, Sent
 from cluster.api.access.decryption import plain
 from cluster.api.access.rights import CONTENTS
 from cluster.api.errors import ProblemError
@@ -102,6 +102,11 @@ class JobEvents:
         text, self.place = sent.after(self.place, self._logs_in_id())
         return text
 
+    def move_to(self, place: Place) -> bytes:
+        """An id without an event, which the reader remembers."""
+        self.place = place
+        return b"id: p%d.%d%b\n\n" % (*place, self._logs_in_id())
+
     def _logs_in_id(self) -> bytes:
         last = sorted(self._places.items())[-ATTEMPTS_IN_ID:]
         return "".join(f"-{attempt}.{at}" for attempt, at in last).encode()
@@ -178,7 +183,7 @@ class Telling:
         services, loop = self._services, self._loop
         ends_s, led = loop.time() + LIFE_SECONDS, services.raft.is_leader
         with services.live.pieces.reader(view.id) as news:
-            while True:
+            while services.raft.is_leader or not led:  # Otherwise the new leader knows more.
                 look_s = loop.time() + LOOK_SECONDS
                 self.limit.reschedule(look_s + LATE_SECONDS)
                 has_ended = lifecycle.is_finished(view.state)
@@ -191,8 +196,6 @@ class Telling:
                     for text in self._told.news(services, view):
                         await self._tell(plain(services, text))
                 if has_ended or loop.time() >= ends_s or services.draining:
-                    return
-                if led and not services.raft.is_leader:  # others know more by now
                     return
                 if loop.time() - self._spoke_s >= SILENT_SECONDS:
                     await self._tell(b": nothing new\n\n")
@@ -220,8 +223,24 @@ class Telling:
         self._spoke_s = self._loop.time()
 
     async def _tell_pieces(self, view: JobView) -> None:
-        while text := self._told.pieces(self._sent(view)):
+        while text := self._past_end(view) or self._next_pieces(view):
             await self._tell(text)
+
+    def _past_end(self, view: JobView) -> bytes:
+        """If the reader has every piece of an attempt that is over, the id that says so."""
+        attempt, number = self._told.place
+        if not number or self._services.live.pieces.ends_of(view.id).get(attempt) != number:
+            return b""
+        return self._told.move_to((attempt + 1, 0))
+
+    def _next_pieces(self, view: JobView) -> bytes:
+        sent, (attempt, number) = self._sent(view), self._told.place
+        board = self._services.live.pieces
+        if sent is not None and number and sent.last[0] > attempt and not sent.known(attempt):
+            is_awaited = board.is_young and attempt not in board.ends_of(view.id)
+            if is_awaited and not sent.is_whole:
+                return b""  # The worker of the reader's attempt may still report where it ended.
+        return self._told.pieces(sent)
 
     def _sent(self, view: JobView) -> Sent | None:
         return self._services.live.pieces.sent(view.id, view.worker_id, view.attempt)
@@ -232,12 +251,30 @@ class Telling:
         if place == START or place[0] > view.attempt or not self._services.live.pieces.is_young:
             return False
         sent = self._sent(view)
-        return sent is None or not (sent.is_whole or sent.over >= view.attempt)
+        if sent is None:
+            board = self._services.live.pieces
+            return not (self._was_silent(view) and board.has_led_since(view.finished_ms))
+        return place < sent.last or not (sent.is_whole or sent.over >= view.attempt)
+
+    def _was_silent(self, view: JobView) -> bool:
+        """Whether the job has sent nothing since the last attempt that the reader has in full. Its
+        worker lives and would still have the pieces, but has reported none to this leader."""
+        services, (attempt, number) = self._services, self._told.place
+        ends = services.live.pieces.ends_of(view.id)
+        if number or any(count for each, count in ends.items() if each >= attempt):
+            return False
+        is_recent = services.raft.now_ms - view.finished_ms < KEPT_S * 1000
+        return is_recent and view.worker_id in services.raft.state.tables.workers
 
     def _last_words(self, view: JobView) -> Iterator[bytes]:
         """Before the end."""
         sent, place = self._sent(view), self._told.place
-        if sent is None and place != START and place[0] <= view.attempt:
+        if (
+            sent is None
+            and place != START
+            and place[0] <= view.attempt
+            and not self._was_silent(view)
+        ):
             yield self._told.event("gap", {"pieces": None})
         if sent is not None and sent.void_at_end(view.attempt):
             yield self._told.event("restart", {})

@@ -324,6 +324,8 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
     board = services.live.pieces
     worker_id, job_id, attempt = report_of(call)
     if not services.registry.runs(worker_id, job_id, attempt):
+        if said.is_last:  # Readers who have all pieces of the ended attempt get no gap.
+            board.note_end(job_id, attempt, said.number - 1)
         require_accepted(services, job_id, [job_id])
     lacking = board.next_of(job_id, attempt)
     if lacking < said.number and (said.oldest or said.number) < said.number:

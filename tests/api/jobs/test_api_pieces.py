@@ -10,6 +10,7 @@ import pytest
 
 from cluster.actors.workers import pieces
 from cluster.api.jobs import events
+from cluster.machine.commands import ReleaseJobs
 from quorate.wire.frames.from_worker import PiecesItem
 
 
@@ -135,3 +136,47 @@ async def test_a_worker_in_any_language_sends_pieces_by_requests(api, node):
 def test_a_piece_is_one_json_value(text: bytes) -> None:
     with pytest.raises(ValueError, match="piece"):
         pieces.check(PiecesItem(1, 1, 1, [text, b"1"]))
+
+
+async def second_attempt(api, node) -> tuple[int, Any]:
+    """A job in its second attempt, at a leader that has heard nothing of the first."""
+    job_id, worker = int(await api.submit()), await api.worker()
+    await worker.take()
+    await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [1]))
+    await worker.take()
+    node.services.live.pieces._leads_since_ms = float("inf")
+    return job_id, worker
+
+
+@pytest.mark.parametrize("by_request", [False, True])
+@pytest.mark.parametrize("count", [3, 4])
+async def test_a_new_leader_reports_a_gap_only_if_the_earlier_attempt_sent_more(
+    api, node, monkeypatch, count: int, by_request: bool
+):
+    monkeypatch.setattr(pieces, "YOUNG_S", float("inf"))
+    job_id, worker = await second_attempt(api, node)
+    board = node.services.live.pieces
+    board.take(
+        worker.id, [PiecesItem(job_id, 2, 1, [b"7"]), PiecesItem(job_id, 2, 2, [], is_last=True)]
+    )
+    await node.registry.complete(worker.id, [job_id], [2], None, None)
+    path = f"/v1/jobs/{job_id}"
+    async with api.client.get(f"{path}/events", headers={"Last-Event-ID": "p1.3"}) as answer:
+        if by_request:
+            last = {"attempt": 1, "pieces": [], "number": count + 1, "is_last": True}
+            await api("PUT", f"{path}/pieces", last)
+        else:
+            board.take(worker.id, [PiecesItem(job_id, 1, count + 1, [], is_last=True)])
+        gaps = [("gap", {"pieces": None})] if count > 3 else []
+        assert told(await answer.read()) == [*gaps, 7, "END"]
+
+
+@pytest.mark.parametrize("has_sent", [False, True])
+async def test_a_last_attempt_that_sends_nothing_leaves_no_gap(api, node, monkeypatch, has_sent):
+    monkeypatch.setattr(pieces, "YOUNG_S", 0.0)
+    job_id, worker = await second_attempt(api, node)
+    await node.registry.complete(worker.id, [job_id], [2], None, None)
+    if has_sent:
+        node.services.live.pieces.note_end(job_id, 2, 5)
+    raw = (await api("GET", f"/v1/jobs/{job_id}/events", **{"Last-Event-ID": "p2.0"})).raw
+    assert told(raw) == [("gap", {"pieces": None})] * has_sent + ["END"]

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate import Context, JobFailed, NonRetryable, QuorateError, Scheduler, Worker
+from quorate import Context, EndedJob, JobFailed, NonRetryable, QuorateError, Scheduler, Worker
 from quorate.cli import main
 from quorate.testing import local_node
 
@@ -19,16 +19,16 @@ async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -
         await app.client.upgrade()
 
         @app.task()
-        async def cancel_car(job: dict[str, object]) -> None:
-            assert job["output"] == "car 7"
-            undone.set()
-
-        @app.task(undo=cancel_car)
         def car(ctx: Context) -> str:
             began.set()
             while not ctx.cancelled:
                 threading.Event().wait(0.01)
             return "car 7"
+
+        @car.undo()
+        async def cancel_car(job: EndedJob) -> None:
+            assert job.output == "car 7"
+            undone.set()
 
         @app.task()
         def hotel() -> None:
@@ -43,7 +43,8 @@ async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -
             with pytest.raises(JobFailed):
                 await (await trip.submit()).result(20)
             await asyncio.wait_for(undone.wait(), 20)
-            assert [job.status async for job in app.client.jobs.list(name="car")] == ["completed"]
+            cars = [job.status async for job in app.client.jobs.iterate(name="car")]
+            assert cars == ["completed"]
         await app.close()
 
 
