@@ -164,7 +164,7 @@ class Jobs(Resource[JobView]):
         async def page_at(cursor: str | None) -> Page[SavedStep]:
             return await self._ask(Page[SavedStep], "GET", path, params={**params, "after": cursor})
 
-        return [step async for step in walk(page_at)]
+        return _each_sleep_once([step async for step in walk(page_at)])
 
     async def logs(
         self, job_id: str, *, consistency: Consistency | None = None
@@ -234,6 +234,17 @@ class Jobs(Resource[JobView]):
             is_done = {each for each, item in now.items() if item.status == CANCELLED}
             items = [now[item.id] if item.id in is_done else item for item in items]
         return items
+
+
+def _each_sleep_once(steps: list[SavedStep]) -> list[SavedStep]:
+    """A sleep beside other steps has a second record, which only says when the function woke up.
+    The result has that record's place and time, and the duration from the first record."""
+    merged: dict[bytes | int, SavedStep] = {}
+    for position, step in enumerate(steps):
+        key = msgspec.json.encode(step.name) if step.kind == "sleep" else position
+        first = merged.pop(key, step)
+        merged[key] = msgspec.structs.replace(step, seconds=first.seconds, result=first.result)
+    return [*merged.values()]
 
 
 def _failed_steps(choice: str) -> dict[str, Any]:

@@ -251,10 +251,11 @@ class Telling:
         if place == START or place[0] > view.attempt or not self._services.live.pieces.is_young:
             return False
         sent = self._sent(view)
-        if sent is None:
-            board = self._services.live.pieces
-            return not (self._was_silent(view) and board.has_led_since(view.finished_ms))
-        return place < sent.last or not (sent.is_whole or sent.over >= view.attempt)
+        if sent is not None and place < sent.last:
+            return True
+        if self._was_silent(view) and self._services.live.pieces.has_led_since(view.finished_ms):
+            return False
+        return sent is None or not (sent.is_whole or sent.over >= view.attempt)
 
     def _was_silent(self, view: JobView) -> bool:
         """Whether the job has sent nothing since the last attempt that the reader has in full. Its

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+
 import pytest
 from browser import browsing, needs_chromium
 
@@ -56,3 +59,24 @@ async def test_steps_come_as_they_end_and_are_done_again() -> None:
             assert await app.handle(str(int(job.id) + 1)).result(30) == "sent"
         await app.close()
     assert done == ["plan", "book", "book", "book"]
+
+
+async def test_a_sleep_beside_a_step_is_shown_once_with_its_duration_and_time() -> None:
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url)
+
+        @app.task()
+        async def nap(ctx: Context) -> None:
+            await asyncio.gather(ctx.sleep("nap", 0.2), ctx.run("work", int))
+
+        async with Worker(app):
+            job = await nap.submit()
+            await job.result(30)
+            sleeps = [each for each in await app.client.jobs.steps(job.id) if each.kind == "sleep"]
+            assert [(each.name, each.seconds) for each in sleeps] == [("nap", 0.2)]
+            await at.open(f"#jobs?job={job.id}")
+            line = at.page.locator(".steps tr", has_text="nap")
+            assert "200 ms" in await line.inner_text()
+            assert re.search(r"\d\d:\d\d", await line.locator("time").inner_text())
+            await at.picture("sleep")
+        await app.close()

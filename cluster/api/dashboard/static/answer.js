@@ -2,7 +2,7 @@
 import { useEffect, useRef, useState } from "./hooks.js";
 import { render } from "./preact.js";
 import { change, read } from "./api.js";
-import { Form, answerIn, placed } from "./form.js";
+import { Deadline, Form, answerIn, placed } from "./form.js";
 import { html } from "./html.js";
 import { moment } from "./format.js";
 
@@ -40,6 +40,7 @@ function Page() {
     ${question?.note && html`<p class="note">${question.note}</p>`}
     ${end && html`<p role="status">${end(question)}</p>`}
     ${question && !end && html`<form onSubmit=${send}>
+      <${Deadline} at=${question.due_at} />
       <div ref=${box}><${Form} schema=${question.schema} /></div>
       <label>Your name <span class="soft">if you like</span><input name="who" maxlength="100" autocomplete="name" /></label>
       <button class="main" disabled=${isBusy}>Answer</button></form>`}

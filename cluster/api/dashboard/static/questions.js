@@ -1,7 +1,7 @@
 // What functions ask people, and the forms to answer with.
 import { useRef, useState } from "./hooks.js";
 import { change } from "./api.js";
-import { Form, answerIn, placed } from "./form.js";
+import { Deadline, Form, answerIn, placed } from "./form.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Dialog, Given, Time, go, link } from "./parts.js";
@@ -16,6 +16,7 @@ function Answer({ question, close }) {
   };
   return html`<${Dialog} title=${question.text} verb="Answer" act=${act} close=${close}>
     ${question.note && html`<p class="note">${question.note}</p>`}
+    <${Deadline} at=${question.due_at} />
     <div ref=${box}><${Form} schema=${question.schema} /></div><//>`;
 }
 

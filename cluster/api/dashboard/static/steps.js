@@ -1,7 +1,7 @@
 // What a job's function has behind it, what it waits for, and from which step it is to run again.
 import { useEffect, useState } from "./hooks.js";
 import { change, now, query, read } from "./api.js";
-import { count, duration, pretty } from "./format.js";
+import { count, duration, moment, pointTime, pretty } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Dialog, Time, go, link } from "./parts.js";
@@ -35,9 +35,12 @@ function byName(steps) {
   const lines = new Map();
   for (const step of steps) {
     const key = JSON.stringify(step.name);
-    const tries = (lines.get(key)?.tries || 0) + (step.kind === "step");
+    const before = lines.get(key);
+    const tries = (before?.tries || 0) + (step.kind === "step");
+    // A sleep beside other steps has a second record, which only says when the function woke up.
+    const seconds = step.kind === "sleep" && before?.kind === "sleep" ? before.seconds : step.seconds;
     lines.delete(key);
-    lines.set(key, { ...step, tries });
+    lines.set(key, { ...step, tries, seconds });
   }
   return [...lines.values()];
 }
@@ -69,19 +72,21 @@ function Line({ id, step, canRepeat, repeat }) {
   };
   const isAsleep = step.status === "waiting" && Date.parse(step.due_at) > now();
   const status = step.status === "waiting" && !isAsleep ? "completed" : step.status;
+  const endedAt = isAsleep || step.status === "cancelled" ? null : step.ended_at || (step.kind === "sleep" && step.due_at);
   const how = [step.kind !== "step" && step.kind, step.event, step.tries > 1 && `${step.tries} tries`].filter(Boolean);
   return html`<tr><td class="text"><span class=${`status ${status}`}>${nameOf(step)}</span>
         ${how.length > 0 && html`<span class="soft"> · ${how.join(" · ")}</span>`}
         ${status === "missed" && html`<span class="soft"> · nothing came in time</span>`}</td>
+      <td class="soft">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
       <td>${isAsleep ? html`until <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
       <td class="right">${step.kind !== "sleep" && html`<button class="quiet" aria-expanded=${result !== undefined} onClick=${show}>Result</button>`}
         ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Again…</button>`}</td></tr>
-    ${result !== undefined && html`<tr><td colspan="3" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
+    ${result !== undefined && html`<tr><td colspan="4" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
 }
 
 const Waiting = ({ step }) => html`<tr><td class="text"><span class="status pending">${nameOf(step)}</span>
     <span class="soft"> · waits for </span>${step.job_id ? html`<a href=${link("jobs", { job: step.job_id })}>job ${step.job_id}</a>` : step.event || step.kind}</td>
-  <td colspan="2">${step.due_at && html`until <${Time} at=${step.due_at} />`}</td></tr>`;
+  <td /><td colspan="2">${step.due_at && html`until <${Time} at=${step.due_at} />`}</td></tr>`;
 
 export function Steps({ job }) {
   const [ended, open] = useSteps(job.id, Boolean(job.finished_at));
