@@ -28,6 +28,7 @@ FILE_BYTES = 64 << 20  # A file takes no further values once it has this size.
 WRITE_BYTES = 1 << 20
 _CHECKSUM = struct.Struct("<I")  # precedes each value
 _LENGTH_BITS = 32
+_LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 
 # The descriptors of all scratch files of this process. A forked child must keep them open.
 DESCRIPTORS: set[int] = set()
@@ -67,19 +68,15 @@ class Spilled:
         file.live_bytes += _CHECKSUM.size + length
 
     def __del__(self) -> None:
-        size = self._stored_bytes  # First, so that no other thread runs within the next line.
-        self._file.live_bytes -= size
-
-    @property
-    def _stored_bytes(self) -> int:
-        return len(self) + _CHECKSUM.size
+        # Without a call in this line, no other thread can run in the middle of it.
+        self._file.live_bytes -= (self._place & _LENGTH_MASK) + _CHECKSUM.size
 
     def __len__(self) -> int:
-        return self._place & ((1 << _LENGTH_BITS) - 1)
+        return self._place & _LENGTH_MASK
 
     def __bytes__(self) -> bytes:
         """Raises ScratchError."""
-        file, size = self._file, self._stored_bytes
+        file, size = self._file, len(self) + _CHECKSUM.size
         try:
             stored = os.pread(file.descriptor, size, self._place >> _LENGTH_BITS)
         except OSError as error:

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,7 +25,7 @@ log = logging.getLogger("quorate.steps")
 
 # Values are written when this many bytes of them have come. A function that has finished by then
 # never touches the disk, and neither does a small cluster.
-RESIDENT_BYTES = 4 << 20
+RESIDENT_BYTES = 8 << 20
 BACKLOG_BYTES_MAX = 48 << 20  # If more than this waits for the disk, the log waits too.
 UNWRITTEN_BYTES_MAX = 1 << 30  # of a snapshot that is loaded while the disk takes nothing
 GARBAGE_BYTES_MIN = 128 << 20  # before files are compacted
@@ -34,12 +33,8 @@ RECORDS_AT_ONCE = 2_000
 RETRY_SECONDS = 10.0
 
 
-class _Move(NamedTuple):
-    """The value of `record`, at this place among the records of `row`, is to be written."""
-
-    row: Function
-    place: int
-    record: Record
+# The value of this record, at this place among the records of this row, is to be written.
+_Move = tuple[Function, int, Record]
 
 
 def _is_resident(value: Value) -> bool:
@@ -50,13 +45,11 @@ def _is_in_sparse_file(value: Value) -> bool:
     return isinstance(value, Spilled) and value.is_in_sparse_file
 
 
-def _moves(rows: Iterable[Function], wanted: Callable[[Value], bool]) -> list[_Move]:
-    return [
-        _Move(row, place, record)
-        for row in rows
-        for place, record in enumerate(row.records)
-        if wanted(record.value)
-    ]
+def _moves(row: Function | None, first: int, wanted: Callable[[Value], bool]) -> list[_Move]:
+    if row is None:
+        return []
+    places = enumerate(row.records[first:], first)
+    return [(row, place, record) for place, record in places if wanted(record.value)]
 
 
 def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
@@ -108,8 +101,10 @@ class StepStore:
             self._note_failure(error)
 
     def _spill_all(self, table: Functions) -> None:
-        moves = _moves(filter(None, map(table.find, table.fresh)), _is_resident)
-        _swap(moves, self._scratch.write([move.record.value for move in moves]))
+        moves: list[_Move] = []
+        for job_id, first in table.fresh.items():
+            moves += _moves(table.find(job_id), first, _is_resident)
+        _swap(moves, self._scratch.write([record.value for _, _, record in moves]))
         table.fresh, table.fresh_bytes = {}, 0
         self._is_failing = False
 
@@ -136,7 +131,7 @@ class StepStore:
     async def _work(self, table: Functions) -> None:
         try:
             if table.fresh_bytes < RESIDENT_BYTES:
-                await self._move([*table.by_job], table, _is_in_sparse_file)
+                await self._move(dict.fromkeys(table.by_job, 0), table, _is_in_sparse_file)
                 self._garbage_left = self._scratch.usage()[1]
             while table.fresh_bytes >= RESIDENT_BYTES:
                 await self._spill_fresh(table)
@@ -147,22 +142,23 @@ class StepStore:
             self._task = None
 
     async def _spill_fresh(self, table: Functions) -> None:
-        job_ids, size = table.fresh, table.fresh_bytes
+        fresh, size = table.fresh, table.fresh_bytes
         table.fresh, table.fresh_bytes = {}, 0
         try:
-            await self._move(job_ids, table, _is_resident)
+            await self._move(fresh, table, _is_resident)
         except OSError:
-            table.fresh |= job_ids
+            table.fresh |= dict.fromkeys(fresh, 0)
             table.fresh_bytes += size
             raise
 
     async def _move(
-        self, job_ids: Iterable[int], table: Functions, wanted: Callable[[Value], bool]
+        self, firsts: Mapping[int, int], table: Functions, wanted: Callable[[Value], bool]
     ) -> None:
         moves, seen = list[_Move](), 0
-        for row in filter(None, map(table.find, job_ids)):
-            moves += _moves((row,), wanted)
-            seen += len(row.records) + 1
+        for job_id, first in firsts.items():
+            row = table.find(job_id)
+            moves += _moves(row, first, wanted)
+            seen += 1 if row is None else 1 + len(row.records[first:])
             if seen >= RECORDS_AT_ONCE:
                 await self._write(moves)
                 moves, seen = [], 0
@@ -172,7 +168,7 @@ class StepStore:
         if not moves:
             await asyncio.sleep(0)
             return
-        values = [move.record.value for move in moves]
+        values = [record.value for _, _, record in moves]
         _swap(moves, await asyncio.to_thread(self._scratch.write, values))
         if self._is_failing:
             self._is_failing = False

@@ -61,8 +61,9 @@ class Functions:
         self.bytes_of = Counter[str]()  # by tenant
         self.large = Usage()  # the part of those bytes that is in large values
         # Hints for the node's step store, which resets them. They are not replicated state: the
-        # jobs that have got large values, the bytes of these, and the bytes of those that are gone.
-        self.fresh: dict[int, None] = {}
+        # jobs that have got large values, each with the place of its first such record; the bytes
+        # of these values; and the bytes of those that are gone.
+        self.fresh: dict[int, int] = {}
         self.fresh_bytes = self.freed_bytes = 0
         self._tenants: dict[str, str] = {}  # their names, which rows share
         self.questions = Questions()  # as `Tables` has them: each ends with its wait
@@ -100,10 +101,10 @@ class Functions:
         row.size += size
         self._count(row, size)
 
-    def _add_large(self, row: Function, size: int) -> None:
+    def _add_large(self, row: Function, size: int, place: int = 0) -> None:
         if size:
             self.large.add(row.tenant, size)
-            self.fresh[row.job_id] = None
+            self.fresh.setdefault(row.job_id, place)
             self.fresh_bytes += size
 
     def _remove_large(self, row: Function) -> None:
@@ -138,7 +139,7 @@ class Functions:
         row.records += (record,)
         self._grow(row, size or record.size)
         if len(record.value) >= LARGE_VALUE_BYTES:
-            self._add_large(row, len(record.value))
+            self._add_large(row, len(record.value), len(row.records) - 1)
 
     def put_records(self, row: Function, records: tuple[Record, ...]) -> None:
         """In place of those that it has."""
