@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from cluster.scratch import Scratch
+from cluster.scratch import Scratch, ScratchError
 
 from .checks import check_settings
 from .core import Core
@@ -39,7 +39,7 @@ from .log.journal import Journal
 from .log.past import open_past
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
-from .log.spilling import LogSpiller
+from .log.spilling import LogSpiller, ReadAhead
 from .members.change import change_members
 from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.members import NOBODY, MemberList, Standing
@@ -84,7 +84,7 @@ class Consensus:
         self._receiver: SnapshotReceiver | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ticker = Ticker(self._host, self._tick)
-        scratch = Scratch(config.data_dir, self._fail)
+        scratch = Scratch(config.data_dir, self.fail_soon)
         self._spiller = LogSpiller(scratch, machine)
         self._is_scheduled = False
         self._stopped = False
@@ -159,6 +159,7 @@ class Consensus:
         await self._host.offload(lambda: folder.sign(identity, files, journal.opening()))
         self._disk = self._host.open_disk(files, self._on_durable, self._fail)
         journal.attach(self._disk)
+        journal.read_ahead = ReadAhead(self._read_aside)
         if guards.on("b3_align"):
             align(journal, snapshot)
         keep = journal.trailing_index(applied, config.trailing_entries, config.trailing_bytes)
@@ -437,6 +438,18 @@ class Consensus:
         self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
         if self._core is not None and not self._stopped:
             self._core.on_durable(batch)
+
+    def _read_aside(self, job: Callable[[], None], done: Callable[[], None]) -> None:
+        async def work() -> None:
+            try:
+                await self._host.offload(job)
+            except ScratchError:
+                return  # The scratch file has reported it, and this node stops.
+            done()
+            if (core := self._running) is not None:
+                core.run_soon()
+
+        self._keep(asyncio.ensure_future(work()))
 
     def fail_soon(self, reason: str) -> None:
         """For any thread: the machine cannot go on, so this node stops."""

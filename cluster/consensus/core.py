@@ -224,7 +224,7 @@ class Core:
         queued = self.proposals.queued
         more = queued and self.intake_open and not self.membership.is_naming
         applied = engine.applied_index
-        has_more = more or applied < self.appliable()
+        has_more = more or (applied < self.appliable() and journal.is_at_hand(applied + 1))
         if has_more:
             self._wake()
         is_settled = self.roster.index <= applied and not self.roster.is_unsettled

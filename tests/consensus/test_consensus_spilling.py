@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,7 @@ async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
     monkeypatch.setattr(ListMachine, "has_state_on_disk", lambda _: True, raising=False)
     monkeypatch.setattr(spilling, "RESIDENT_BYTES", 3_000)
     monkeypatch.setattr(spilling, "STEP_BYTES", 1)
+    monkeypatch.setattr(spilling, "READ_BYTES", 5_000)
     async with running(tmp_path, 3) as cluster:
         await cluster.commit(ENTRIES[0])
         await cluster.all_equal()
@@ -41,6 +43,13 @@ async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
         await cluster.commit(*ENTRIES[1:])
         await until(lambda: spilled(leader) > 50)
         assert [bytes(e) for _, e in applied_entries(leader.consensus, before) or ()] == ENTRIES[1:]
+        read = Spilled.__bytes__
+
+        def read_aside(command: Spilled) -> bytes:
+            assert threading.current_thread() is not threading.main_thread()
+            return read(command)
+
+        monkeypatch.setattr(Spilled, "__bytes__", read_aside)
         await cluster.restart(cluster.nodes.index(slow))
         assert await cluster.all_equal() == ENTRIES
         leader.consensus.abort()

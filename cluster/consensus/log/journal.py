@@ -22,7 +22,7 @@ from . import records
 from .disk import Disk
 from .recovery import Entry, Recovered
 from .segments import Batch
-from .spilling import is_worth_spilling
+from .spilling import ReadAhead, is_worth_spilling
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,15 +35,11 @@ def _kind_of(command: bytes | Spilled) -> bytes:
     return b"\x00" if isinstance(command, Spilled) else command
 
 
-def _read(entry: Entry) -> Entry:
-    return bytes(entry[0]), entry[1], entry[2]
-
-
 class Journal(LibraryJournal):  # type: ignore[misc]
     """`_log[0]` is the point before the first entry; only its index and term are ever used.
 
     The command of an old entry may be a `Spilled` (see `spilling`). `entry_at` and `entries` read
-    it back. The engine, which indexes the list, uses only the index and the term of an entry."""
+    it back; ask `is_at_hand` first. The engine uses only the index and the term of an entry."""
 
     def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
         self._keeps_hard_state = guards.on("b6_hard_state")
@@ -51,6 +47,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._log: list[Entry] = [(NO_OP, found.base_index, found.base_term), *found.entries]
         self.last_index, self.last_term = self._log[-1][1:]
         self._applied_at_open = applied_index
+        self.read_ahead: ReadAhead | None = None
         self._spilled_index = 0  # No entry up to here is considered for spilling again.
         self._committed = max(applied_index, found.committed)
         self._first_command = 0  # of this life: what stands before may be another one's beginning
@@ -185,6 +182,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         if count > 0:
             self.log_bytes -= sum(len(entry[0]) for entry in self._log[:count])
             del self._log[:count]
+            if self.read_ahead is not None:
+                self.read_ahead.clear()
 
     def clear(self) -> None:
         raise FatalError("the engine tried to clear the log")
@@ -223,12 +222,17 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def entry_at(self, index: int) -> Entry:
         entry = self._log[index - self._log[0][1]]
-        return entry if type(entry[0]) is bytes else _read(entry)
+        return entry if type(entry[0]) is bytes else self._read(entry)
 
     def entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
         """Entries from `first` on: at least one, then as many as fit both bounds."""
         held = self.held_entries(first, bytes_max, count_max)
-        return [entry if type(entry[0]) is bytes else _read(entry) for entry in held]
+        for place, entry in enumerate(held):
+            if type(entry[0]) is not bytes:
+                if place and not self.is_at_hand(entry[1]):
+                    return held[:place]
+                held[place] = self._read(entry)
+        return held
 
     def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
         """The same without reading from disk: a command may be a `Spilled`."""
@@ -250,6 +254,22 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return index
 
     # Spilling ------------------------------------------------------------------------------
+
+    def is_at_hand(self, index: int) -> bool:
+        """Whether the entry can be had without waiting for the disk. If not, it is read in a
+        thread, and consensus is woken afterwards."""
+        command = self._log[index - self._log[0][1]][0]
+        if type(command) is bytes or self.read_ahead is None:
+            return True
+        if self.read_ahead.find(index, command) is not None:
+            return True
+        self.read_ahead.ask(self, index)
+        return False
+
+    def _read(self, entry: Entry) -> Entry:
+        command, index, term = entry
+        found = None if self.read_ahead is None else self.read_ahead.find(index, command)
+        return found or bytes(command), index, term
 
     def old_entries(self, resident_bytes: int) -> list[Entry]:
         """The entries that can leave memory, if the newest `resident_bytes` of the log stay."""

@@ -9,6 +9,7 @@ files remain the durable copy, and nothing about their writing changes.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -26,6 +27,8 @@ ENTRY_BYTES_MIN = 512  # Smaller entries stay in memory.
 RESIDENT_BYTES = 8 << 20  # of the newest entries, which followers are about to ask for
 STEP_BYTES = 4 << 20  # The log grows by this much between two writes.
 RETRY_AFTER_S = 10.0
+READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # that are read back at a time
+READS_KEPT = 4  # The replay and each slow follower are at different places.
 
 Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
 
@@ -33,6 +36,42 @@ Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
 def is_worth_spilling(command: bytes | Spilled) -> bool:
     """Invariant: a spilled entry is a command for the machine, whose first byte is zero."""
     return isinstance(command, bytes) and len(command) >= ENTRY_BYTES_MIN and not command[0]
+
+
+class ReadAhead:
+    """Reads spilled entries back outside of the event loop. `aside(job, done)` runs `job()` in a
+    thread, and then `done()` on the loop, and wakes consensus."""
+
+    def __init__(self, aside: Callable[[Callable[[], None], Callable[[], None]], None]) -> None:
+        self._aside = aside
+        self._reads: deque[dict[int, tuple[object, bytes]]] = deque(maxlen=READS_KEPT)
+        self._asked: set[int] = set()
+
+    def find(self, index: int, handle: object) -> bytes | None:
+        """The command of this entry, if it was read back and the entry is still the same."""
+        for read in self._reads:
+            if index in read and read[index][0] is handle:
+                return read[index][1]
+        return None
+
+    def ask(self, journal: Journal, index: int) -> None:
+        if index in self._asked:
+            return
+        self._asked.add(index)
+        entries = journal.held_entries(index, READ_BYTES, READ_ENTRIES)
+        read: dict[int, tuple[object, bytes]] = {}
+
+        def job() -> None:
+            read.update((at, (command, bytes(command))) for command, at, _ in entries)
+
+        def done() -> None:
+            self._asked.discard(index)
+            self._reads.append(read)
+
+        self._aside(job, done)
+
+    def clear(self) -> None:
+        self._reads.clear()
 
 
 class LogSpiller:

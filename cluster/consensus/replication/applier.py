@@ -72,7 +72,7 @@ class Applier:
             return
         # Whoever waits for the end of an entry that was begun has his turn before the next one.
         limit, is_resumed = now() + SLICE_S, self._begun is not None
-        while index < commit:
+        while index < commit and self._journal.is_at_hand(index + 1):
             command, index, term = self._journal.entry_at(index + 1)
             if self._begun is None:
                 self._begun = index, self._steps(command, index)

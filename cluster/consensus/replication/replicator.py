@@ -181,6 +181,7 @@ class Replicator(Side):
             progress.next_index <= last
             and (progress.window_open() or not self._has_window)
             and self._network.writable(peer)
+            and self._journal.is_at_hand(progress.next_index)
         ):
             end, blob = self._batch(progress.next_index)
             count = end - progress.next_index + 1
