@@ -84,7 +84,6 @@ class Function:
         self._received = 0  # The number of the last result that the code has received.
         self._undecided: list[Decision] = []  # Made, but not saved yet.
         self._deciding: asyncio.Task[None] | None = None  # Saves them.
-        self._last_timed_out: object = None  # The `asyncio.wait` that has timed out last.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
         # What goes on for cancelled calls: a thread that still runs, or a request on its way.
@@ -181,6 +180,8 @@ class Function:
 
     async def _enter(self, call: _Call) -> None:
         """Repeats what earlier attempts have decided about this call."""
+        if isinstance(sys.exception(), GeneratorExit):
+            raise GeneratorExit  # The worker is gone, and Python is closing the coroutine.
         if self._is_refused:
             await self._refuse()
         self._look_around(call)
@@ -339,12 +340,12 @@ class Function:
             self._has_clean_up = self._has_clean_up or exists
 
     def _wait_timed_out(self, task: asyncio.Task[Any], wait: object) -> None:
-        if wait is self._last_timed_out or self._is_finishing:
+        if wait in self.timers.recorded or self._is_finishing:
             return
         for call in self._open:
             if call.task is not None and task in timers.with_awaiters(call.task):
-                self._last_timed_out = wait
-                self._decide(TIMED_OUT, call)
+                self.timers.recorded.add(wait)
+                self._decide(TIMED_OUT, call).timer = self.timers.waits_between(call.task, task)
                 return
 
     def _cut_off(self, call: _Call) -> bool:
@@ -399,7 +400,7 @@ class Function:
             if call.task.done():
                 return
             if place < len(found):
-                found[place].fire()
+                self.timers.fire(found[place])
                 return
             await asyncio.sleep(0)
 

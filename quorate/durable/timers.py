@@ -13,11 +13,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
 from types import MethodType
 from typing import Any
-from weakref import ref
+from weakref import WeakSet, ref
 
 from .idle import WAIT, steps_of, variables_of
 
@@ -133,6 +134,7 @@ class Timers:
     def __init__(self) -> None:
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
         self._paused: list[tuple[Timer, float]] = []
+        self.recorded: WeakSet[Any] = WeakSet()  # The waits whose timeout is a decision already.
 
     @property
     def are_hidden(self) -> bool:
@@ -141,8 +143,16 @@ class Timers:
 
     def around(self, task: Task, *, cancels: bool | None = None) -> list[Timer]:
         """The timers around what a suspended task awaits, the innermost first."""
+        return self._of_tasks(with_awaiters(task), cancels)
+
+    def waits_between(self, inner: Task, outer: Task) -> int:
+        """How many `asyncio.wait` with a timeout lie between a task and one that awaits it."""
+        beyond = with_awaiters(outer)[1:]
+        return len(self._of_tasks([t for t in with_awaiters(inner) if t not in beyond], False))
+
+    def _of_tasks(self, tasks: list[Task], cancels: bool | None) -> list[Timer]:
         found: list[Timer] = []
-        for each in with_awaiters(task):
+        for each in tasks:
             steps = [step for step in steps_of(each) if step is not None]
             found += reversed([timer for step in steps for timer in self._timers_of(step)])
         return [timer for timer in found if cancels in (None, timer.cancels)]
@@ -164,6 +174,12 @@ class Timers:
         timers = enumerate(self.around(task, cancels=True))
         return max((place for place, timer in timers if timer.has_expired()), default=None)
 
+    def fire(self, timer: Timer) -> None:
+        """Repeats an expiry that is recorded already."""
+        if isinstance(timer, _Waiter):
+            self.recorded.add(timer._waiter)
+        timer.fire()
+
     def pause(self, task: Task) -> None:
         """Stops the timers around this task until `resume`."""
         for timer in () if task.done() else self.around(task):
@@ -181,14 +197,14 @@ class Timers:
 
 
 def is_watched(task: Task) -> bool:
-    return "remove_done_callback" in getattr(task, "__dict__", ())
+    return isinstance(task.remove_done_callback, partial)
 
 
 def watch(task: Task, timed_out: Callable[[Task, object], None]) -> None:
     """Calls `timed_out` with the task and the identity of the wait whenever an `asyncio.wait` for
     this task times out. Nothing is cancelled then, so the only sign is that the wait removes its
     callback from the task. That happens before the waiting code goes on."""
-    if hasattr(task, "__dict__"):
+    with suppress(AttributeError):  # A custom kind of task takes no attributes.
         task.remove_done_callback = partial(_remove, ref(task), timed_out)  # type: ignore
 
 
@@ -196,7 +212,7 @@ def _remove(watched: ref[Task], timed_out: Callable[[Task, object], None], callb
     task, caller = watched(), sys._getframe(1)
     assert task is not None
     if caller.f_code is WAIT and not task.done() and _has_timed_out(caller.f_locals):
-        timed_out(task, callback)
+        timed_out(task, caller.f_locals["waiter"])
     return type(task).remove_done_callback(task, callback)
 
 
