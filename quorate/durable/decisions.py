@@ -16,25 +16,28 @@ from typing import Any
 
 import msgspec
 from msgspec import Raw
+from msgspec.structs import replace
 
 from ..wire.durable import NAME_BYTES_MAX, StepView
 from .store import Said
 
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
-TIMED_OUT = "(still waiting)"  # An `asyncio.wait` timed out, and the call went on.
+TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
 KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER)
 
 
 class Decision(msgspec.Struct, omit_defaults=True):
-    """`of` is the name of the call. `timer` is the position of the expired timer among those around
-    the call, from the innermost. `source` is the name of the wait whose event was taken over.
+    """`of` is the name of the call. `timer` is the position of the expired timer among those of the
+    call's task, from the innermost, and `outer_timer` among those of the tasks that await that
+    task. `source` is the name of the wait whose event was taken over.
     `after` is the number of the last result that the code had received."""
 
     kind: str
     of: Any
     timer: int | None = None
+    outer_timer: int | None = None
     source: Any = None
     after: int = 0
     number: int = 0
@@ -49,7 +52,7 @@ class Decision(msgspec.Struct, omit_defaults=True):
         name = msgspec.json.encode([*parts, self.kind])
         if len(name) > NAME_BYTES_MAX:
             name = msgspec.json.encode(["...", self.kind])
-        value = msgspec.json.encode(Decision(self.kind, self.of, self.timer, self.source))
+        value = msgspec.json.encode(replace(self, after=0, number=0))
         return Said("completed", name, Raw(value), self.after)
 
 

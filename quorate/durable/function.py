@@ -84,6 +84,9 @@ class Function:
         self._received = 0  # The number of the last result that the code has received.
         self._undecided: list[Decision] = []  # Made, but not saved yet.
         self._deciding: asyncio.Task[None] | None = None  # Saves them.
+        # By its key, each timer of a task that awaits open calls, with those calls.
+        self._timed: dict[object, tuple[timers.Timer, dict[_Call, None]]] = {}
+        self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
         # What goes on for cancelled calls: a thread that still runs, or a request on its way.
@@ -264,6 +267,9 @@ class Function:
         await self._recall.over()
         if len(self._open) > 1:
             await turns(TURNS)  # Calls that the code has just cancelled notice it.
+        for timer, calls in [*self._timed.values()]:
+            if timer.has_expired():
+                self._note_expired(next(iter(calls)))
         if self._sleeps:
             await self._await_due_sleeps()
         if self._past.cancellation:
@@ -328,8 +334,9 @@ class Function:
         call.runner = task
         if thread is None:
             call.task = task
-            for each in () if timers.is_watched(task) else timers.with_awaiters(task):
-                timers.watch(each, self._wait_timed_out)
+            is_new_task, awaiters = not timers.is_watched(task), self._find_timers(call)
+            for each in [task, *awaiters] if is_new_task else ():
+                timers.watch(each, self._task_awaited, self._wait_timed_out)
                 if each is not task and not self._has_clean_up and not self.store.is_alone:
                     codes = (getattr(step, "cr_code", None) for step in steps_of(each))
                     self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
@@ -339,14 +346,56 @@ class Function:
             exists, call.is_clean_up = clean_up.on_stack(top, last)
             self._has_clean_up = self._has_clean_up or exists
 
-    def _wait_timed_out(self, task: asyncio.Task[Any], wait: object) -> None:
-        if wait in self.timers.recorded or self._is_finishing:
-            return
+    def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
+        """Adds the timers of the tasks that await the task of this call, and returns those tasks.
+        A decision names a timer by its position in the call's list, so none is ever removed."""
+        assert call.task is not None
+        awaiters = timers.with_awaiters(call.task)[1:]
+        call.awaiters.update(awaiters)
+        for timer in self.timers.of_tasks(awaiters):
+            calls = self._timed.setdefault(timer.key, (timer, {}))[1]
+            if call not in calls:
+                calls[call] = None
+                call.timers.append(timer)
+        return awaiters
+
+    def _forget_timers(self, call: _Call) -> None:
+        for timer in call.timers:
+            calls = self._timed.get(timer.key, (timer, {}))[1]
+            calls.pop(call, None)
+            if not calls:
+                self._timed.pop(timer.key, None)
+
+    def _task_awaited(self, task: asyncio.Task[Any]) -> None:
+        """The code may wait for open calls under a new timer. It is suspended a turn later."""
+        if self._open:
+            if not self._awaited:
+                asyncio.get_running_loop().call_soon(self._find_new_timers, context=Variables())
+            self._awaited.add(task)
+
+    def _find_new_timers(self) -> None:
+        tasks, self._awaited = self._awaited, set()
         for call in self._open:
-            if call.task is not None and task in timers.with_awaiters(call.task):
-                self.timers.recorded.add(wait)
-                self._decide(TIMED_OUT, call).timer = self.timers.waits_between(call.task, task)
-                return
+            if call.task in tasks or not tasks.isdisjoint(call.awaiters):
+                for each in self._find_timers(call):
+                    if not timers.is_watched(each):
+                        timers.watch(each, self._task_awaited, self._wait_timed_out)
+
+    def _wait_timed_out(self, key: object) -> None:
+        if key not in self.timers.recorded and key in self._timed:
+            self.timers.recorded.add(key)
+            call = next(iter(self._timed[key][1]))
+            self._timed_out(call, [timer.key for timer in call.timers].index(key))
+
+    def _note_expired(self, call: _Call, earlier: int = 0) -> None:
+        """Records timers that have expired without cancelling this call, as around `shield`."""
+        while call.timers and (place := self.timers.claim(call.timers)) is not None:
+            self._timed_out(call, place, earlier)
+
+    def _timed_out(self, call: _Call, place: int, earlier: int = 0) -> None:
+        if not self._is_finishing and not self._context.is_stopped:
+            decision = self._decide(TIMED_OUT, call)
+            decision.outer_timer, decision.after = place, max(decision.after - earlier, 0)
 
     def _cut_off(self, call: _Call) -> bool:
         """The call is cancelled. Returns whether that is a new decision of the function."""
@@ -369,17 +418,24 @@ class Function:
         decision = self._decide(CUT_OFF, call)
         if call.task is not None:
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._note_timer, decision, call.task, context=Variables())
+            loop.call_soon(self._note_timer, decision, call, context=Variables())
         return call.task is not None
 
-    def _note_timer(self, decision: Decision, task: asyncio.Task[Any]) -> None:
-        if not task.done():
-            decision.timer = self.timers.expired(task)
+    def _note_timer(self, decision: Decision, call: _Call) -> None:
+        assert call.task is not None
+        if call.task.done():
+            return
+        known = {timer.key for timer in call.timers}
+        found = self.timers.of_tasks(timers.with_awaiters(call.task)[1:])
+        outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
+        decision.outer_timer = self.timers.claim(outer)
+        if decision.outer_timer is None:
+            decision.timer = self.timers.claim(self.timers.of_tasks([call.task]))
 
     async def _repeat(self, call: _Call, decision: Decision) -> None:
         """Lets happen to the call what has happened to it in an earlier attempt."""
         call.is_cut_off_again = decision.kind == CUT_OFF
-        if decision.kind == CUT_OFF and decision.timer is None:
+        if decision.kind == CUT_OFF and decision.timer is None and decision.outer_timer is None:
             await self._await_cut_off(call, decision)
             return
         await self._turn(call, decision.place)
@@ -393,12 +449,13 @@ class Function:
             await self._await_cut_off(call, None)
 
     async def _fire(self, call: _Call, decision: Decision) -> None:
-        for _ in range(TURNS_MAX if call.task is not None else 0):
-            assert call.task is not None
-            found = self.timers.around(call.task, cancels=decision.kind == CUT_OFF)
-            place = decision.timer or 0
-            if call.task.done():
+        for _ in range(TURNS_MAX):
+            if call.task is None or call not in self._open:
                 return
+            place = decision.timer or decision.outer_timer or 0
+            if decision.timer is None and place >= len(call.timers):
+                self._find_timers(call)
+            found = call.timers if decision.timer is None else self.timers.of_tasks([call.task])
             if place < len(found):
                 self.timers.fire(found[place])
                 return
@@ -543,16 +600,19 @@ class Function:
         while self._is_cancel_due:
             await self._recall.over()
             await self._live.over()
-            if not self._is_cancel_due or any(call.is_clean_up for call in self._open):
-                return  # The first call after the clean-up is cancelled instead.
+            await self._await_clean_up()
+            if not self._is_cancel_due:
+                return
             if self._open or loop.time() >= latest:
                 self._cancel(next(iter(self._open), None))
             await asyncio.sleep(STUCK_SECONDS)
 
     async def _cancel_at(self, call: _Call) -> None:
         """A call of a cancelled job is about to start something."""
-        is_due = not self._context.cancelled and not self._is_finishing
-        if is_due and not call.is_clean_up:
+        if not (self._context.cancelled or self._is_finishing or call.is_clean_up):
+            call.is_idle, was_idle = True, call.is_idle
+            await self._await_clean_up()
+            call.is_idle = was_idle
             self._cancel(call)
         if self._cancelling is not None:
             await asyncio.wait((self._cancelling,))
@@ -561,6 +621,14 @@ class Function:
                 self._cancelled_task = None
                 task.uncancel()  # Otherwise the function could not leave during a long clean-up.
             await self._stop_threads()
+
+    async def _await_clean_up(self) -> None:
+        """A `finally` block that is running already is not cut short by the cancellation."""
+        while running := [call.ended() for call in self._open if call.is_clean_up]:
+            if self._context.cancelled:
+                return
+            await asyncio.wait(running)
+            await turns(TURNS_MAX)  # Its next call begins.
 
     async def _stop_threads(self) -> None:
         """The clean-up must not undo a step that is still running."""
@@ -574,7 +642,7 @@ class Function:
 
     def _cancel(self, call: _Call | None) -> None:
         """Raises the cancellation in the function's code."""
-        if self._context.cancelled:
+        if self._context.cancelled or self._is_finishing:
             return
         if call is not None:
             self._decide(JOB_CANCELLED, call)
@@ -945,8 +1013,8 @@ class _Call:
     """Around a call of the context. The name of a cancelled call can be used again."""
 
     __slots__ = (
-        "_ended", "_function", "_is_cancelled", "is_clean_up", "is_cut_off_again", "is_idle", "key",
-        "kind", "result", "runner", "task", "wait",
+        "_ended", "_function", "_is_cancelled", "awaiters", "is_clean_up", "is_cut_off_again",
+        "is_idle", "key", "kind", "result", "runner", "task", "timers", "wait",
     )  # fmt: skip
 
     def __init__(self, function: Function, key: bytes, kind: str) -> None:
@@ -955,6 +1023,8 @@ class _Call:
         self._is_cancelled = False
         self.runner: asyncio.Task[Any] | None = None
         self.task: asyncio.Task[Any] | None = None  # The same, unless it only serves a thread.
+        self.awaiters: set[asyncio.Task[Any]] = set()  # The tasks that have waited for it.
+        self.timers: list[timers.Timer] = []  # The timers under which they wait.
         self.is_idle = kind != "step"  # No step runs, so nothing is lost if it is cancelled.
         self.is_clean_up = False  # It is made in a `finally` block or the like.
         self.is_cut_off_again = False  # Its cancellation is recorded already.
@@ -982,10 +1052,14 @@ class _Call:
         function = self._function
         del function._open[self]
         function._sleeps.pop(self, None)
+        function._forget_timers(self)
         if kind is GeneratorExit:
             return
         if self._ended is not None:
             self._ended.set_result(None)
+        if self.timers and (kind is None or issubclass(kind, Exception)):
+            function._note_expired(self, earlier=1)  # Before the result that it returns now.
+            timers.hold(self.timers)
         if (
             kind is not None
             and issubclass(kind, asyncio.CancelledError)

@@ -12,19 +12,21 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
+from itertools import takewhile
 from types import MethodType
 from typing import Any
 from weakref import WeakSet, ref
 
-from .idle import WAIT, steps_of, variables_of
+from .idle import HERE, WAIT, steps_of, variables_of
 
 Task = asyncio.Task[Any]
 
 WAIT_FOR = asyncio.wait_for.__code__  # It has a timer of its own before Python 3.12.
+HOLD_TURNS = 12
 PASSED_ON_BY = ("outer", "waiter")  # Variables of the callbacks of `gather`, `shield` and `wait`.
 
 
@@ -55,7 +57,7 @@ def _woken_by(callback: Any) -> Iterator[object]:
 class Timer:
     """One timer of the function's own code."""
 
-    cancels = True  # False for `asyncio.wait`, which leaves its tasks running.
+    key: object  # The asyncio object that identifies it.
 
     def has_expired(self) -> bool:
         raise NotImplementedError
@@ -73,7 +75,7 @@ class Timer:
 
 class _Timeout(Timer):
     def __init__(self, timeout: asyncio.Timeout) -> None:
-        self._timeout = timeout
+        self.key = self._timeout = timeout
 
     @property
     def _is_entered(self) -> bool:
@@ -103,13 +105,18 @@ class _Timeout(Timer):
 class _Waiter(Timer):
     """The timer of `asyncio.wait` or `wait_for`, which ends a future that the task awaits."""
 
-    def __init__(self, waiter: asyncio.Future[None], handle: Any, *, cancels: bool) -> None:
-        self.cancels = cancels
-        self._waiter = waiter
+    def __init__(self, waiter: asyncio.Future[None], handle: Any, awaited: Any) -> None:
+        """`awaited` is the future of a `wait_for`, and None for a `wait`."""
+        self.key = self._waiter = waiter
+        self._awaited = awaited
         self._handle = handle
 
     def has_expired(self) -> bool:
-        return self._waiter.done() and not self._waiter.cancelled()
+        """Always False for a `wait`, whose expiry only `watch` can tell from its normal end."""
+        waiter, awaited = self._waiter, self._awaited
+        if awaited is None or not waiter.done() or waiter.cancelled():
+            return False
+        return bool(awaited.cancelled() or not awaited.done())
 
     def fire(self) -> None:
         if not self._waiter.done():
@@ -134,28 +141,25 @@ class Timers:
     def __init__(self) -> None:
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
         self._paused: list[tuple[Timer, float]] = []
-        self.recorded: WeakSet[Any] = WeakSet()  # The waits whose timeout is a decision already.
+        self.recorded: WeakSet[Any] = (
+            WeakSet()
+        )  # Keys of timers whose expiry is a decision already.
 
     @property
     def are_hidden(self) -> bool:
-        """Whether a timer runs that `idle.state_of` cannot see, because it was paused once."""
+        """Whether a timer may run that `idle.state_of` cannot see, because it was paused."""
         return bool(self._waiters or self._paused)
 
-    def around(self, task: Task, *, cancels: bool | None = None) -> list[Timer]:
-        """The timers around what a suspended task awaits, the innermost first."""
-        return self._of_tasks(with_awaiters(task), cancels)
+    def around(self, task: Task) -> list[Timer]:
+        """The timers around the call that a suspended task awaits, the innermost first."""
+        return self.of_tasks(with_awaiters(task))
 
-    def waits_between(self, inner: Task, outer: Task) -> int:
-        """How many `asyncio.wait` with a timeout lie between a task and one that awaits it."""
-        beyond = with_awaiters(outer)[1:]
-        return len(self._of_tasks([t for t in with_awaiters(inner) if t not in beyond], False))
-
-    def _of_tasks(self, tasks: list[Task], cancels: bool | None) -> list[Timer]:
+    def of_tasks(self, tasks: Iterable[Task]) -> list[Timer]:
         found: list[Timer] = []
-        for each in tasks:
-            steps = [step for step in steps_of(each) if step is not None]
+        for task in tasks:
+            steps = takewhile(_is_outside_call, steps_of(task))
             found += reversed([timer for step in steps for timer in self._timers_of(step)])
-        return [timer for timer in found if cancels in (None, timer.cancels)]
+        return found
 
     def _timers_of(self, step: Any) -> Iterator[Timer]:
         code = getattr(step, "cr_code", None)
@@ -163,32 +167,34 @@ class Timers:
             variables = step.cr_frame.f_locals
             waiter, handle = variables.get("waiter"), variables.get("timeout_handle")
             if waiter is not None and handle is not None:
-                yield self._waiters.get(waiter) or _Waiter(waiter, handle, cancels=code is not WAIT)
+                if waiter not in self._waiters:
+                    self._waiters[waiter] = _Waiter(waiter, handle, variables.get("fut"))
+                    waiter.add_done_callback(self._waiters.pop, context=Variables())
+                yield self._waiters[waiter]
             return
         for held in variables_of(step):
             if isinstance(held, MethodType) and isinstance(held.__self__, asyncio.Timeout):
                 yield _Timeout(held.__self__)
 
-    def expired(self, task: Task) -> int | None:
-        """The position among the cancelling timers of the one that has cut this task off."""
-        timers = enumerate(self.around(task, cancels=True))
-        return max((place for place, timer in timers if timer.has_expired()), default=None)
+    def claim(self, timers: list[Timer]) -> int | None:
+        """The position of the outermost timer that has expired and is not recorded yet. From now
+        on it counts as recorded."""
+        for place, timer in reversed([*enumerate(timers)]):
+            if timer.has_expired() and timer.key not in self.recorded:
+                self.recorded.add(timer.key)
+                return place
+        return None
 
     def fire(self, timer: Timer) -> None:
         """Repeats an expiry that is recorded already."""
-        if isinstance(timer, _Waiter):
-            self.recorded.add(timer._waiter)
+        self.recorded.add(timer.key)
         timer.fire()
 
     def pause(self, task: Task) -> None:
         """Stops the timers around this task until `resume`."""
         for timer in () if task.done() else self.around(task):
-            if (seconds := timer.pause()) is None:
-                continue
-            self._paused.append((timer, seconds))
-            if isinstance(timer, _Waiter) and timer._waiter not in self._waiters:
-                self._waiters[timer._waiter] = timer
-                timer._waiter.add_done_callback(self._waiters.pop, context=Variables())
+            if (seconds := timer.pause()) is not None:
+                self._paused.append((timer, seconds))
 
     def resume(self) -> None:
         paused, self._paused = self._paused, []
@@ -196,23 +202,55 @@ class Timers:
             timer.resume(max(seconds, 0.0))
 
 
+def hold(timers: list[Timer]) -> None:
+    """Keeps these timers from expiring while a result travels from task to task. No call is open
+    during those turns of the loop, so an expiry could not be recorded."""
+    loop = asyncio.get_running_loop()
+    held = [(each, loop.time() + left) for each in timers if (left := each.pause()) is not None]
+
+    def count_down(turns: int) -> None:
+        if turns:
+            loop.call_soon(count_down, turns - 1, context=Variables())
+            return
+        for timer, due in held:
+            timer.resume(max(due - loop.time(), 0.0))
+
+    if held:
+        count_down(HOLD_TURNS)
+
+
+def _is_outside_call(step: Any) -> bool:
+    """The timers inside a call belong to its step or to this package."""
+    code = getattr(step, "cr_code", None)
+    return step is not None and (code is None or not code.co_filename.startswith(HERE))
+
+
 def is_watched(task: Task) -> bool:
     return isinstance(task.remove_done_callback, partial)
 
 
-def watch(task: Task, timed_out: Callable[[Task, object], None]) -> None:
-    """Calls `timed_out` with the task and the identity of the wait whenever an `asyncio.wait` for
-    this task times out. Nothing is cancelled then, so the only sign is that the wait removes its
-    callback from the task. That happens before the waiting code goes on."""
+def watch(task: Task, on_wait: Callable[[Task], None], timed_out: Callable[[object], None]) -> None:
+    """Calls `on_wait` when somebody begins to wait for this task, and `timed_out` with the key of
+    the timer when an `asyncio.wait` for it times out. Nothing is cancelled then, so the only sign
+    is that the wait removes its callback from the task, before the waiting code goes on."""
     with suppress(AttributeError):  # A custom kind of task takes no attributes.
         task.remove_done_callback = partial(_remove, ref(task), timed_out)  # type: ignore
+        task.add_done_callback = partial(_add, ref(task), on_wait)  # type: ignore
 
 
-def _remove(watched: ref[Task], timed_out: Callable[[Task, object], None], callback: Any, /) -> int:
+def _add(watched: ref[Task], on_wait: Callable[[Task], None], /, *args: Any, **more: Any) -> None:
+    task = watched()
+    assert task is not None
+    type(task).add_done_callback(task, *args, **more)
+    if not task.done():
+        on_wait(task)
+
+
+def _remove(watched: ref[Task], timed_out: Callable[[object], None], callback: Any, /) -> int:
     task, caller = watched(), sys._getframe(1)
     assert task is not None
     if caller.f_code is WAIT and not task.done() and _has_timed_out(caller.f_locals):
-        timed_out(task, caller.f_locals["waiter"])
+        timed_out(caller.f_locals["waiter"])
     return type(task).remove_done_callback(task, callback)
 
 

@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
@@ -23,7 +24,8 @@ from quorate import Context, NonRetryable, Scheduler, SyncContext, current
 
 Node = list[Any]
 RETRY: Any = {"max_retries": 50, "retry": {"strategy": "fixed", "base_seconds": 0.05}}
-RACES = ("timeout", "wait_for", "wait", "wait_and_keep", "first", "nested_timeouts", "group")
+KEEPING = ("wait_and_keep", "shield")  # The racer goes on when its time is up.
+RACES = ("timeout", "wait_for", "wait", "first", "nested_timeouts", "group", *KEEPING)
 LEAVES = ("step", "step", "thread", "flaky", "fails", "slow", "sleep", "until", "value", "call")
 ANYWHERE = (*LEAVES, "patched")
 LEDGER_FILE = "RANDOM_FUNCTIONS_LEDGER"  # For tasks that have a process of their own.
@@ -109,7 +111,7 @@ class Outside:
     def write(self, job: int, name: str, what: str, value: Any = None) -> None:
         entry = Entry(job, name, what, self.place(), value)
         if path := os.environ.get(LEDGER_FILE):
-            with open(path, "a") as file:
+            with Path(path).open("a") as file:
                 file.write(json.dumps(entry) + "\n")
         else:
             self.entries.append(entry)
@@ -286,6 +288,18 @@ class AsyncRun:
         try:
             is_late = not (await asyncio.wait([task], timeout=seconds))[0]
             await self.step(f"{name} late" if is_late else f"{name} in time")
+            return await task
+        finally:
+            task.cancel()
+
+    async def race_shield(self, name: str, seconds: float, block: list[Node]) -> Any:
+        task, step = asyncio.create_task(self.block(block)), f"{name} in time"
+        try:
+            try:
+                await asyncio.wait_for(asyncio.shield(task), seconds)
+            except TimeoutError:
+                step = f"{name} late"
+            await self.step(step)
             return await task
         finally:
             task.cancel()
@@ -532,7 +546,7 @@ class Judge:
         return self._race(name, *arguments) if kind == "race" else self._step(name)
 
     def _race(self, name: str, how: str, seconds: float, block: list[Node]) -> Any:
-        if how == "wait_and_keep":
+        if how in KEEPING:
             self._branch(f"{name} late", f"{name} in time")
         if self._branch(f"{name} won", f"{name} lost") == f"{name} lost":
             for node in _all_nodes(block):

@@ -122,7 +122,7 @@ def judged(jobs: list[tuple[list[Node], str, Any]], entries: list[Entry], dead: 
 
 
 async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Returns what went wrong. One world in five is undisturbed, which tests the rules themselves."""
+    """Returns what went wrong. One world in five is undisturbed, which tests the rules."""
     rng, outside = Random(seed), SimulatedOutside()
     monkeypatch.setattr(functions, "outside", outside)
     slots = rng.choice((2, 50))  # Busy workers or idle ones.

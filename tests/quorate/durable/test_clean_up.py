@@ -1,0 +1,194 @@
+"""Cancelling a job runs the steps in its `except` and `finally` blocks, and nothing else does."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext
+from quorate.durable import clean_up
+from quorate.testing import simulated
+
+CLEAN_UP = ["reserve", "release", "refund"]
+
+
+def booking(done: list[str]) -> Scheduler:
+    app = Scheduler()
+
+    async def body(ctx: Context, where: str) -> None:
+        if where == "step":
+            await ctx.run("long", asyncio.sleep, 3_000)
+        elif where == "thread":
+            await ctx.run("long", time.sleep, 700)
+        elif where == "event":
+            await ctx.event("paid", timeout="9d")
+        else:
+            await ctx.sleep("long", "9d")
+        await ctx.run("ship", done.append, "ship")
+
+    @app.task(timeout="1h")
+    async def with_finally(where: str, ctx: Context) -> None:
+        try:
+            await ctx.run("reserve", done.append, "reserve")
+            await body(ctx, where)
+        finally:
+            await ctx.run("release", done.append, "release")
+            await ctx.sleep("settle", "1h")
+            await ctx.run("refund", done.append, "refund")
+
+    @app.task(timeout="1h")
+    async def with_except(where: str, ctx: Context) -> None:
+        await ctx.run("reserve", done.append, "reserve")
+        try:
+            await asyncio.gather(body(ctx, where))
+        except asyncio.CancelledError:  # It is swallowed, and the job is cancelled all the same.
+            await ctx.run("release", done.append, "release")
+            await ctx.run("refund", done.append, "refund")
+        raise BeginAgain(where)
+
+    @asynccontextmanager
+    async def reserved(ctx: Context) -> AsyncIterator[None]:
+        await ctx.run("reserve", done.append, "reserve")
+        try:
+            yield
+        finally:
+            await ctx.run("release", done.append, "release")
+            await ctx.run("refund", done.append, "refund")
+
+    @app.task(timeout="1h")
+    async def with_manager(where: str, ctx: Context) -> None:
+        async with reserved(ctx):
+            await body(ctx, where)
+
+    @app.task(timeout="1h")
+    def plain(where: str, ctx: SyncContext) -> None:
+        try:
+            ctx.run("reserve", done.append, "reserve")
+            ctx.run("long", time.sleep, 700) if where == "thread" else ctx.sleep("long", "9d")
+            ctx.run("ship", done.append, "ship")
+        finally:
+            ctx.run("release", done.append, "release")
+            ctx.run("refund", done.append, "refund")
+
+    @app.task()
+    async def caller(where: str, ctx: Context) -> None:
+        await ctx.call("child", with_finally, where)
+
+    @app.task()
+    async def without(where: str, ctx: Context) -> None:
+        await body(ctx, where)
+
+    @app.task()
+    async def failing(where: str, ctx: Context) -> None:
+        def release() -> None:
+            if "mended" not in done:
+                raise NonRetryable("the warehouse is closed")
+
+        try:
+            await body(ctx, where)
+        finally:
+            await ctx.run("release", release)
+
+    return app
+
+
+@pytest.mark.parametrize(
+    ("task", "where"),
+    [
+        *(("with_finally", where) for where in ("step", "thread", "event", "sleep")),
+        *((task, "sleep") for task in ("with_except", "with_manager", "plain", "caller")),
+        ("with_except", "step"),
+        ("plain", "thread"),
+    ],
+)
+async def test_clean_up_steps_run_once_and_are_saved(task: str, where: str) -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit(task, where)
+        await world.run("10m")
+        assert done == ["reserve"]  # Leaving the worker has run no clean-up.
+        await job.cancel()
+        await world.settle("1d")
+        steps = await app.client.jobs.steps(job.id)
+    assert done == CLEAN_UP
+    assert {each.status for each in world.jobs} == {"cancelled"}
+    assert world.jobs[0].error_message == "cancelled by a client"
+    assert task == "caller" or {*CLEAN_UP} <= {str(step.name) for step in steps}
+
+
+@pytest.mark.parametrize(("task", "where"), [("with_finally", "step"), ("plain", "thread")])
+async def test_a_worker_that_stops_runs_no_clean_up(task: str, where: str) -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit(task, where)
+        await world.run("10m")
+        (worker,) = (each for each in world.cluster.workers.values() if each.running)
+        worker.stop()
+        await job.result()
+    assert done == ["reserve", "ship", "release", "refund"]
+
+
+async def test_a_function_without_clean_up_is_cancelled_at_once() -> None:
+    app = booking([])
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("without", "sleep")
+        await world.run("10m")
+        assert (await app.client.jobs.cancel(job.id)).status == "cancelled"
+
+
+async def test_a_later_cancellation_skips_the_rest_of_the_clean_up() -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("with_finally", "sleep")
+        await world.run("10m")
+        for _ in range(2):  # A request that is repeated at once changes nothing.
+            assert (await app.client.jobs.cancel(job.id)).status != "cancelled"
+        await world.run("10m")
+        assert "clean-up" in str(await app.client.transport.json("GET", f"/v1/jobs/{job.id}/why"))
+        assert (await app.client.jobs.cancel(job.id)).status == "cancelled"
+        await world.run("2h")
+    assert done == ["reserve", "release"]
+
+
+async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("failing", "sleep")
+        await world.run("10m")
+        await job.cancel()
+        await world.settle()
+        done.append("mended")
+        await app.client.jobs.retry(job.id)
+        await world.settle()
+    assert [each.status for each in world.jobs] == ["failed", "cancelled"]
+    assert done == ["mended"]
+
+
+def test_only_blocks_that_may_make_calls_count_as_clean_up() -> None:
+    async def closes(ctx: Any, file: Any) -> None:
+        try:
+            await ctx.sleep("nap", 1)
+        except ValueError:
+            await ctx.run("other", int)
+        finally:
+            file.close()
+
+    def passes_on(ctx: Any, undo: Any) -> None:
+        try:
+            ctx.sleep("nap", 1)
+        except BaseException:
+            undo(ctx)
+
+    without_source: dict[str, Any] = {}
+    exec("def f(ctx):\n try: ctx.a()\n finally: ctx.b()", without_source)
+    functions = closes, passes_on, without_source["f"]
+    assert [clean_up.of_code(each.__code__).exists for each in functions] == [False, True, True]
