@@ -17,7 +17,7 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
 from itertools import takewhile
-from types import MethodType
+from types import FrameType, MethodType
 from typing import Any
 from weakref import WeakSet, ref
 
@@ -249,12 +249,15 @@ def _add(watched: ref[Task], on_wait: Callable[[Task], None], /, *args: Any, **m
 def _remove(watched: ref[Task], timed_out: Callable[[object], None], callback: Any, /) -> int:
     task, caller = watched(), sys._getframe(1)
     assert task is not None
-    if caller.f_code is WAIT and not task.done() and _has_timed_out(caller.f_locals):
+    if caller.f_code is WAIT and not task.done() and _has_timed_out(caller):
         timed_out(caller.f_locals["waiter"])
     return type(task).remove_done_callback(task, callback)
 
 
-def _has_timed_out(variables: dict[str, Any]) -> bool:
+def _has_timed_out(wait: FrameType) -> bool:
+    trace, variables = getattr(sys.exception(), "__traceback__", None), wait.f_locals
+    if trace is not None and trace.tb_frame is wait:  # It was cancelled in the same turn.
+        return False
     waiter = variables["waiter"]
     if variables["timeout"] is None or not waiter.done() or waiter.cancelled():
         return False
