@@ -5,8 +5,10 @@ from __future__ import annotations
 from machine_values import Move, later, pick, spec_of
 
 from cluster.machine import commands as c
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.records import (
+    CLEAN_UP,
     OWN,
     AdvanceFunctions,
     Await,
@@ -48,7 +50,8 @@ def function(state: State, m: Move) -> c.Command:
             moves.append(Await(*who, Wait(said + 1, b'"w"', later(state, m.d), events), asked))
         else:
             ends = row.waits[0].number if row.waits and m.d % 3 == 0 else 0
-            moves.append(Save(*who, Record(b'"s"', m.b % 4, b"1" * (m.d % 5)), ends))
+            kind = CLEAN_UP if m.b == 5 and state.level >= ISOLATION else m.b % 4
+            moves.append(Save(*who, Record(b'"s"', kind, b"1" * (m.d % 5)), ends))
     return AdvanceFunctions(0, moves)
 
 

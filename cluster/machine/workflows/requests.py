@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
+from cluster.machine.durable.cancelling import begin_clean_up
 from cluster.machine.durable.repeating import why_not_repeated
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
@@ -66,7 +67,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
         if count % CANCELLED_AT_ONCE == 0:
             yield
         job = state.own(job_id)
-        if job is not None:
+        if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
             cancel_one(state, job, flow.cancelled, effects)
     yield from advance(state, flow, effects)
     return DONE

@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
 
-from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext
+from cluster.machine.base.levels import ISOLATION
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.durable import clean_up
-from quorate.testing import simulated
+from quorate.testing import local_node, simulated
 
 CLEAN_UP = ["reserve", "release", "refund"]
 
 
-def booking(done: list[str]) -> Scheduler:
+def booking(done: list[str]) -> Scheduler:  # noqa: PLR0915 -- a list of small tasks
     app = Scheduler()
 
     async def body(ctx: Context, where: str) -> None:
@@ -171,6 +172,59 @@ async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> Non
         await world.settle()
     assert [each.status for each in world.jobs] == ["failed", "cancelled"]
     assert done == ["mended"]
+
+
+async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> None:
+    done: list[str] = []
+    app = Scheduler()
+    flow = app.workflow("trip")
+
+    @flow.task()
+    async def book(ctx: Context) -> None:
+        try:
+            await ctx.sleep("long", "9d")
+        finally:
+            await ctx.run("release", done.append, "release")
+
+    async with simulated(app, nodes=1) as world:
+        run = await flow.submit()
+        await world.run("10m")
+        await run.cancel()
+        await world.settle("1d")
+        assert (await app.client.workflows.get(run.id)).status == "cancelled"
+    assert done == ["release"]
+
+
+@pytest.mark.parametrize("level", [ISOLATION - 1, ISOLATION])
+async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int) -> None:
+    done, is_waiting = list[str](), asyncio.Event()
+    async with local_node(feature_level_max=level) as url:
+        app = Scheduler(url)
+
+        @app.task(retry={"strategy": "fixed", "base_seconds": 0.01})
+        async def order(ctx: Context) -> None:
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(ctx.event("paid", timeout="1d"), 0.01)
+                    done.append("ship")
+                await ctx.run("refund", app.client.events.send, "paid")
+                if ctx.attempt == 1:
+                    raise ConnectionError
+                is_waiting.set()
+                await ctx.sleep("long", "9d")
+            finally:
+                if ctx.cancelled:
+                    await ctx.run("release", done.append, "release")
+
+        async with Worker(app):
+            job = await order.submit()
+            await is_waiting.wait()
+            await job.cancel()
+            assert (await job.wait(30)).status == "cancelled"
+        names = [step.name for step in await app.client.jobs.steps(job.id)]
+        await app.close()
+    assert "ship" not in done and ["paid", "(cut off)"] in names
+    assert ("release" in names) == (level == ISOLATION)
 
 
 def test_only_blocks_that_may_make_calls_count_as_clean_up() -> None:

@@ -141,7 +141,7 @@ async def test_a_stall_during_a_replay_does_not_expire_a_timeout() -> None:
 
 
 async def test_a_cancelled_wait_passes_its_event_on() -> None:
-    """Temporal's `sleep_for_days`: the sleep ends while no worker is there, and then `stop` comes."""
+    """Temporal's `sleep_for_days`: the sleep ends during a deploy, and then `stop` comes."""
     mails = list[int]()
 
     async def function(ctx: Context) -> Any:
