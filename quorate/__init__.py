@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .attached import Attached, attach
     from .client import Client
     from .context import Context, current
+    from .durable.mailbox import Message
     from .durable.sync_context import SyncContext
     from .embedding import Embedded, embedded
     from .errors import (
@@ -33,7 +34,11 @@ if TYPE_CHECKING:
         JobFailed,
         JobSkipped,
         LockLost,
+        MailboxClosed,
+        MailboxFull,
+        MessageRejected,
         NonRetryable,
+        NoReply,
         NotCaughtUp,
         NotFound,
         OutcomeUnknown,
@@ -53,6 +58,7 @@ if TYPE_CHECKING:
     )
     from .handle import Handle
     from .requests import JobRequest, Retry
+    from .resources.messages import ByKey
     from .resources.pieces import Gap, Restart, Stream
     from .secret import Secret
     from .sync import SyncClient, SyncHandle
@@ -85,6 +91,8 @@ _HOME = {
     "Handle": "handle",
     "JobRequest": "requests",
     "Retry": "requests",
+    "ByKey": "resources.messages",
+    "Message": "durable.mailbox",
     "Gap": "resources.pieces",
     "Restart": "resources.pieces",
     "Stream": "resources.pieces",
@@ -124,6 +132,7 @@ __all__ = [
     "Batch",
     "BatchRefused",
     "BeginAgain",
+    "ByKey",
     "Client",
     "ClientClosed",
     "ClockCorrectionView",
@@ -143,7 +152,12 @@ __all__ = [
     "JobSkipped",
     "JobView",
     "LockLost",
+    "MailboxClosed",
+    "MailboxFull",
     "MemberView",
+    "Message",
+    "MessageRejected",
+    "NoReply",
     "NonRetryable",
     "NotCaughtUp",
     "NotFound",

@@ -10,7 +10,7 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
 from weakref import WeakSet
 
 from msgspec import UNSET
@@ -44,7 +44,7 @@ from .requests import (
 )
 from .resources.schedules import ScheduleSpec
 from .schedule_options import ScheduleOptions, schedule_fields
-from .sync import LoopThread, SyncHandle
+from .sync import LoopThread, SyncHandle, blocking_view
 from .tasks import Task
 from .transport import node_list
 from .wire.schedules import ScheduleView
@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from .application.task_types import BatchDecorator, TaskDecorator, TaskOptions
     from .application.templates import DeclaredTemplate, TemplateOptions
     from .resources.locks import Lock
+    from .resources.messages import Messages
+    from .sync_types import SyncMessages
 
 T = TypeVar("T", bound=Task[Any])
 Work = TypeVar("Work", bound="Task[Any] | Flow")
@@ -416,6 +418,16 @@ class Scheduler:
         """`handle` for code without an event loop."""
         client, thread = self.sync_parts()
         return SyncHandle(client.handle(job_id), thread)
+
+    @property
+    def messages(self) -> Messages:
+        """Sends messages to jobs, also by key and with their submission, and reads their state."""
+        return self.client.messages
+
+    @property
+    def messages_sync(self) -> SyncMessages:
+        """`messages` for code without an event loop."""
+        return cast("SyncMessages", blocking_view(self.sync_parts, "messages"))
 
     def sync_parts(self) -> tuple[Client, LoopThread]:
         """A client of its own on a private loop thread, for code without an event loop."""

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from .resources.limits import Limits
     from .resources.locks import Locks
     from .resources.members import Members
+    from .resources.messages import Messages
     from .resources.overload import Overload
     from .resources.questions import Questions
     from .resources.queues import Queues, TaskNames
@@ -93,6 +94,7 @@ class Client:
     checkins: Checkins
     hooks: Hooks
     rules: Rules
+    messages: Messages
     questions: Questions
     reports: Reports
     forecasts: Forecasts
@@ -146,7 +148,9 @@ class Client:
             if kind is None:
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
             home = import_module(f".resources.{_HOME.get(name, name)}", __package__)
-            made = getattr(home, kind)(self if name == "templates" else self.transport)
+            made = getattr(home, kind)(
+                self if name in ("templates", "messages") else self.transport
+            )
             return self.__dict__.setdefault(name, made)
 
         def __dir__(self) -> list[str]:

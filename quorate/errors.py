@@ -110,6 +110,41 @@ class StaleAttempt(Conflict):
     code = "stale_attempt"
 
 
+class MailboxClosed(Conflict):
+    """The message was not stored. `code` is `job_ended`, or `mailbox_closed` if the job lives but
+    its function takes no more messages."""
+
+    code = "mailbox_closed"
+
+
+class MailboxFull(Conflict):
+    """The message was not stored, because there is no room for it."""
+
+    code = "mailbox_full"
+
+
+class MessageRejected(QuorateError):
+    """The function has refused the message, or the message did not fit the type that it expects."""
+
+    code = "message_rejected"
+
+    def __init__(self, message: str, *, job_id: str = "", message_id: str = "") -> None:
+        super().__init__(message)
+        self.job_id, self.message_id = job_id, message_id
+
+
+class NoReply(QuorateError):
+    """The job has ended before its function replied. `was_received`: it had got the message."""
+
+    code = "no_reply"
+
+    def __init__(
+        self, message: str, *, job_id: str = "", message_id: str = "", was_received: bool = False
+    ) -> None:
+        super().__init__(message)
+        self.job_id, self.message_id, self.was_received = job_id, message_id, was_received
+
+
 class HistoryAtRisk(Conflict):
     """Finished jobs would be lost with the member: nobody else has what `entries` log entries
     finished. `is_passing`: the others can fetch it, so waiting helps."""
@@ -303,6 +338,9 @@ _BY_CODE: dict[str, type[QuorateError]] = {
     "unknown_member": NotFound,
     "conflict": Conflict,  # as one entry of a batch, which has no status of its own
     "stale_attempt": StaleAttempt,
+    "job_ended": MailboxClosed,
+    "mailbox_closed": MailboxClosed,
+    "mailbox_full": MailboxFull,
     "lock_circle": Deadlock,
     "payload_too_large": PayloadTooLarge,
     "no_quorum": Unavailable,

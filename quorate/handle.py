@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
 
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from .client import Client
     from .durable.names import Name
     from .resources.events import JobEvent
+    from .wire.mailboxes import SentMessage
 else:
     Client = Any  # for who asks what `Handle` is made of
 
@@ -92,6 +93,65 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         sent. A `Gap`: no node has the next pieces any more. `step`: only what this one sends.
         `only_new`: nothing that was sent before."""
         return Stream(self, self.client.transport, step, only_new=only_new)
+
+    async def send(
+        self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None
+    ) -> SentMessage:
+        """Stores a message in the job's mailbox, for `ctx.receive`. Raises MailboxClosed if the
+        job has ended. Calls with the same `idempotency_key` send one message."""
+        return await self.client.messages.send(
+            self.id, payload, topic=topic, idempotency_key=idempotency_key
+        )
+
+    @overload
+    async def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: type[T],
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> T: ...
+    @overload
+    async def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+    async def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Sends a message and returns what the function passes to `ctx.reply`. Raises
+        MessageRejected, NoReply if the job ends first, and ResultTimeout after `timeout`."""
+        return await self.client.messages.request(
+            self.id,
+            payload,
+            returns=returns,
+            topic=topic,
+            timeout=timeout,
+            idempotency_key=idempotency_key,
+        )
+
+    @overload
+    async def state(
+        self, name: str, returns: type[T], *, wait: Duration | None = 0
+    ) -> T | None: ...
+    @overload
+    async def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
+    async def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
+        """The latest value of `ctx.publish(name, ...)`, or None if there is none after `wait`."""
+        return await self.client.messages.state(self.id, name, returns, wait=wait)
 
     async def cancel(self) -> JobView:
         """Cancels the job; a running one is really stopped. Conflict if it is finished."""

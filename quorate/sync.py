@@ -13,7 +13,7 @@ import os
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from .connection.blocked_loops import warn_inside_loop
 from .durations import Duration
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from .resources.pieces import Stream
     from .resources.workflows import Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
+    from .wire.mailboxes import SentMessage
 else:
     _Calls = object
 
@@ -128,10 +129,30 @@ class _Own:
             return self._thread
 
 
+class _Borrowed:
+    """The client and thread of an application, which may replace them at any time."""
+
+    def __init__(self, parts: Callable[[], tuple[Client, LoopThread]]) -> None:
+        self._parts = parts
+
+    @property
+    def client(self) -> Client:
+        return self._parts()[0]
+
+    @property
+    def thread(self) -> LoopThread:
+        return self._parts()[1]
+
+
+def blocking_view(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
+    """One resource of an application's client, with blocking methods."""
+    return _SyncView(_Borrowed(parts), resource)
+
+
 class _SyncView:
     """An async object with every coroutine method made blocking, and sub-resources likewise."""
 
-    def __init__(self, own: _Own, *path: str) -> None:
+    def __init__(self, own: _Own | _Borrowed, *path: str) -> None:
         self._own = own
         self._path = path  # from the client to the object
 
@@ -216,6 +237,62 @@ class SyncHandle(Generic[R]):
     def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
         """`for piece in job.stream()`: see `Handle.stream`."""
         return SyncStream(self._handle.stream(step=step, only_new=only_new), self._thread)
+
+    def send(
+        self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None
+    ) -> SentMessage:
+        """Stores a message in the job's mailbox; see `Handle.send`."""
+        return self._thread.run(
+            self._handle.send(payload, topic=topic, idempotency_key=idempotency_key)
+        )
+
+    @overload
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: type[T],
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> T: ...
+    @overload
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Sends a message and returns the function's reply; see `Handle.request`."""
+        return self._thread.run(
+            self._handle.request(
+                payload,
+                returns=returns,
+                topic=topic,
+                timeout=timeout,
+                idempotency_key=idempotency_key,
+            )
+        )
+
+    @overload
+    def state(self, name: str, returns: type[T], *, wait: Duration | None = 0) -> T | None: ...
+    @overload
+    def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
+    def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
+        """The latest value that the function has published; see `Handle.state`."""
+        return self._thread.run(self._handle.state(name, returns, wait=wait))
 
     def cancel(self) -> JobView:
         """Cancels the job. Conflict if it is finished."""

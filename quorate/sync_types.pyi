@@ -9,6 +9,7 @@ from .requests import JobRequest, Priority, SubmitOptions
 from .resources.access import AuditEntry
 from .resources.calendars import Day, Days
 from .resources.events import JobEvent
+from .resources.messages import Address, Recipient
 from .resources.schedules import ScheduleSpec
 from .schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger
 from .sync import SyncHandle
@@ -29,6 +30,7 @@ from .wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
 from .wire.keys import AccessView, KeyView, NewKey, Role
 from .wire.limits import LimitView
 from .wire.locks import LockView
+from .wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
 from .wire.many_jobs import ItemResult
 from .wire.overload import OverloadView
 from .wire.parsing.job_fields import TaskOptions
@@ -49,7 +51,7 @@ from .wire.workflows import WhenRequest, WorkflowSummary, WorkflowView
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from msgspec import UnsetType
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 
 class SyncAccess:
     """Who may do what. All but `init` and `status` needs a key of role admin."""
@@ -361,6 +363,36 @@ class SyncRules:
         ...
     def set(self, name: str, event: EventName, job: StartedRequest, when: builtins.list[WhenRequest]=..., past: bool=...) -> RuleView:
         """Creates it, or sets all of it."""
+        ...
+
+class SyncMessages:
+    """A job is named by its id, its handle or `ByKey(task, key)`."""
+    def send(self, to: Recipient, payload: Any=None, *, topic: str=..., expects_reply: bool=False, idempotency_key: str | None=None) -> SentMessage:
+        """Stores a message in the mailbox of a job. The function receives it once and in order."""
+        ...
+    def submit_or_send(self, job: JobRequest, payload: Any=None, *, topic: str=..., idempotency_key: str | None=None) -> SyncHandle[Any]:
+        """`send` to a job that is submitted unless a job has its key. Returns the handle of the job that got the message."""
+        ...
+    def request(self, to: Recipient, payload: Any=None, *, returns: Any=..., topic: str=..., timeout: Duration | None=None, idempotency_key: str | None=None) -> Any:
+        """Sends a message and returns the function's reply. Raises as `send` and `reply` do."""
+        ...
+    def reply(self, job_id: str, message_id: str, *, returns: Any=..., timeout: Duration | None=None) -> Any:
+        """Waits for the reply to a message that was sent with `expects_reply`."""
+        ...
+    def state(self, of: Address, name: str, returns: Any=..., *, wait: Duration | None=0) -> Any:
+        """The latest value that the function has published under this name. It needs no worker. Returns None if there is no value after `wait`, or if the job has ended without one. With `wait=None` there is no time limit."""
+        ...
+    def published(self, of: Address, name: str, *, wait: Duration | None=0) -> StateView:
+        """`state` with the time of publication, which is None if there is no value."""
+        ...
+    def mailbox(self, of: Address, *, consistency: Consistency | None=None) -> MailboxView:
+        """Whether the job takes messages, how many are unread, and all its published state."""
+        ...
+    def iterate(self, of: Address, *, status: Literal['unread', 'received'] | None=None) -> Iterator[MessageView]:
+        """The messages in the mailbox of a job, oldest first."""
+        ...
+    def undelivered(self) -> Iterator[MessageView]:
+        """The messages whose jobs have ended without receiving them, oldest first."""
         ...
 
 class SyncQuestions:
@@ -688,6 +720,7 @@ class SyncCalls:
     checkins: SyncCheckins
     hooks: SyncHooks
     rules: SyncRules
+    messages: SyncMessages
     questions: SyncQuestions
     reports: SyncReports
     forecasts: SyncForecasts

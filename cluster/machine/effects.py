@@ -136,7 +136,7 @@ class Effects(Struct, gc=False):
     calendars_changed: list[str]  # put or deleted
     controls_changed: list[Control]
     limits_changed: list[Limit]
-    others_ended: list[int]  # workflows that are over, and waits for a lock; ids of no job
+    others_ended: list[int]  # ids of no job: workflows that are over, lock waits, replies, state
     places_freed: list[KeyUsage | Subject]  # of keys: an attempt ended
     functions_told: list[tuple[int, int, int]]  # (worker id, job id, attempt): a wait has ended
     functions_ended: list[tuple[Job, Function]]  # what jobs that are over had saved

@@ -27,6 +27,7 @@ MODULES = (
     "jobs.noun",
     "limits.table",
     "locks",
+    "mailboxes.noun",
     "queues",
     "rules",
     "schedules.noun",

@@ -55,6 +55,7 @@ from cluster.machine.limits.breakers import Breakers
 from cluster.machine.limits.starts import Starts
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
+from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.model import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import Controls
@@ -93,7 +94,7 @@ KINDS = (*FIRST_KINDS, *_LATER)
 MADE_ALONE = [
     kind
     for kind in KINDS
-    if kind not in (StoppingJobs, DependentTable, CallbackTable, WorkflowTable, Callers)
+    if kind not in (StoppingJobs, DependentTable, CallbackTable, WorkflowTable, Callers, Mailboxes)
 ]
 _SINCE = [_LEVELS[kind] for kind in KINDS]
 
@@ -226,12 +227,14 @@ class Tables:
         self.callbacks = CallbackTable(self.watched)
         self.workflows = WorkflowTable(self.watched, self.stopping)
         self.callers = Callers(self.watched)
+        self.mailboxes = Mailboxes(self.watched)
         self._by_class: dict[type, Any] = {
             StoppingJobs: self.stopping,
             DependentTable: self.dependents,
             CallbackTable: self.callbacks,
             WorkflowTable: self.workflows,
             Callers: self.callers,
+            Mailboxes: self.mailboxes,
         }
         self._by_class.update(zip(MADE_ALONE, map(call, MADE_ALONE), strict=True))
         tables: list[AnyTable] = [*map(self._by_class.__getitem__, KINDS)]
@@ -271,7 +274,7 @@ class Tables:
         """What expires by the second, prefixed by its table; but for keys of requests and jobs."""
         tables = (
             *(self.locks, self.events, self.workflows),
-            *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log),
+            *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

@@ -71,6 +71,7 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "why": Command("what a job waits for", "jobs.verbs", "add_why"),
     "workflows": Noun("graphs of jobs: how far they are; cancel, try again", "workflows"),
     "events": Noun("what steps of workflows wait for", "events"),
+    "messages": Noun("mailboxes of jobs: send messages, read replies and state", "messages"),
     "questions": Noun("what functions ask people, and their answers", "questions"),
     "schedules": Noun("recurring jobs", "schedules.verbs"),
     "calendars": Noun("days that schedules look at: holidays and the like", "calendars"),

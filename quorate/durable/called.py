@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +26,20 @@ from .tries import Options
 
 if TYPE_CHECKING:
     from ..tasks import Task
+
+
+INHERITED_BY_DEFAULT = ("metadata",)
+INHERITED: ContextVar[tuple[str, ...]] = ContextVar("quorate_inherit", default=INHERITED_BY_DEFAULT)
+
+
+@contextmanager
+def inheriting(**wanted: bool) -> Iterator[None]:
+    """See `Context.inheriting`."""
+    token = INHERITED.set(tuple(name for name, is_wanted in wanted.items() if is_wanted))
+    try:
+        yield
+    finally:
+        INHERITED.reset(token)
 
 
 class Outcome(msgspec.Struct):
@@ -94,6 +110,8 @@ async def _text_of(asked: Called) -> Raw:
     text = b'{"job":%b' % texts_of([request])[0]
     if asked.undo is not None:
         text += b',"undo":%b' % asked.undo.to_json()
+    if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
+        text += b',"inherit":%b' % msgspec.json.encode(inherited)
     return Raw(secret.resolved(text + b"}"))
 
 

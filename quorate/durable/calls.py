@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from functools import partial
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from ..context import Context
     from ..tasks import Task
     from .function import Event, Function
+    from .mailbox import Message
     from .questions import Answer
     from .tries import Options
 
@@ -199,6 +200,74 @@ class Calls:
         from .questions import ask
 
         return await ask(self.function(), question, returns, to, timeout, remind, text, name)
+
+    @overload
+    async def receive(
+        self,
+        name: Name,
+        kind: type[R],
+        *,
+        timeout: Duration,
+        topic: str | Sequence[str] = "default",
+    ) -> Message[R] | None: ...
+    @overload
+    async def receive(
+        self,
+        name: Name,
+        kind: Any = Any,
+        *,
+        timeout: Duration,
+        topic: str | Sequence[str] = "default",
+    ) -> Message[Any] | None: ...
+    async def receive(
+        self,
+        name: Name,
+        kind: Any = Any,
+        *,
+        timeout: Duration,
+        topic: str | Sequence[str] = "default",
+    ) -> Message[Any] | None:
+        """The oldest unread message of this topic, or of these topics, in the job's mailbox.
+        Returns None if none comes in time, and `timeout=0` does not wait. The payload is read as
+        `kind`. A message that does not fit is rejected, and the next one is received instead."""
+        from . import mailbox
+
+        return await mailbox.receive(self.function(), name, kind, topic, timeout)
+
+    async def reply(self, message: Message[Any] | str, value: Any = None) -> None:
+        """Answers a received message, or the message with this id. Its sender gets `value`."""
+        from . import mailbox
+
+        await mailbox.reply(self.function(), message, value)
+
+    async def reject(self, message: Message[Any] | str, reason: str) -> None:
+        """Refuses a received message. A sender that waits gets MessageRejected with the reason."""
+        from . import mailbox
+
+        await mailbox.reject(self.function(), message, reason)
+
+    async def publish(self, name: str, value: Any) -> None:
+        """Sets a state that clients read with `handle.state(name)`, also while the function sleeps
+        and after it has ended."""
+        from . import mailbox
+
+        await mailbox.publish(self.function(), name, value)
+
+    async def close_mailbox(self) -> None:
+        """Refuses further messages. Those that were accepted can still be received, so a function
+        that closes its mailbox and then empties it leaves no message behind."""
+        from . import mailbox
+
+        await mailbox.close(self.function())
+
+    def inheriting(
+        self, *, metadata: bool = True, keys: bool = False
+    ) -> AbstractContextManager[None]:
+        """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
+        over from this job. Outside of such a block they inherit the metadata, but not the keys."""
+        from .called import inheriting
+
+        return inheriting(metadata=metadata, keys=keys)
 
     def part(self, *names_: Name) -> AbstractContextManager[None]:
         """`with ctx.part("invoice", 7):` puts this before the names of all steps within."""

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from .. import payloads, secret
 from ..durations import Duration, signed_seconds, to_seconds
+from ..errors import BeginAgain
 from ..wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
 from ..wire.parsing.payload import given
 from . import clean_up, names, raised, sending, timers
@@ -99,6 +100,7 @@ class Function:
         self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
         self._cancelling: asyncio.Task[None] | None = None  # While a cancellation spreads.
         self._cancelled_task: asyncio.Task[Any] | None = None
+        self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
         self._counts = Counter[bytes]()  # of `now`, `uuid` and `random` without a name
         self._patches: dict[bytes, bool] = {}
         self._failed: list[BaseException] = []  # raised for good by steps
@@ -539,9 +541,20 @@ class Function:
         """Whether `finish` would have anything to wait for."""
         return bool(self._open or self._lingering)
 
+    @property
+    def needs_finish(self) -> bool:
+        """Whether `finish` would do anything."""
+        return self.is_unfinished or bool(self._receives)
+
     async def finish(
-        self, *, has_failed: bool, gives_up: Callable[[], bool] = lambda: False
+        self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
     ) -> None:
+        """The function has returned, or has raised `error`."""
+        await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
+        if (error is None or isinstance(error, BeginAgain)) and not gives_up():
+            await self._give_back_messages()
+
+    async def _finish_steps(self, *, has_failed: bool, gives_up: Callable[[], bool]) -> None:
         """The function has returned or raised. Returns when its steps have ended and their results
         are saved, so that no later attempt runs beside them. No further call begins meanwhile.
 
@@ -843,15 +856,38 @@ class Function:
         self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
     ) -> Any:
         """A value that is made once, such as the time. Values without a name are numbered."""
-        if name is None and STEP.get() is None:
-            counted = names.key_of(kind)
-            self._counts[counted] += 1
-            name = kind, self._counts[counted]
 
         async def call() -> Any:
             return make()
 
-        return await self.run(name or kind, call, returns)
+        return await self.run(self.numbered(kind) if name is None else name, call, returns)
+
+    def numbered(self, kind: Name) -> Name:
+        """The name of the next step of this kind. Calls inside a step are not counted."""
+        if STEP.get() is not None:
+            return kind
+        counted = names.key_of(kind)
+        self._counts[counted] += 1
+        return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
+
+    def has_gone_on_without(self, name: Name, found: StepView) -> bool:
+        """Whether an earlier attempt has saved steps after this result, but not this step."""
+        return self._past.last_step > found.number and names.key_of(name) not in self._past.saved
+
+    async def _give_back_messages(self) -> None:
+        """Messages that reached only cancelled receives become unread again. No replay follows
+        that could take them over, because the function has returned or begins again."""
+        receives, self._receives = self._receives, {}
+        if not receives or self._is_lost:
+            return
+        for key, call in receives.items():  # An open receive could take a message at any time.
+            number = call.wait or self._past.opened.get(key, (0, 0.0))[0]
+            if number and (key not in self._abandoned or key in self._past.opened):
+                await self.store.say(Said("close", key, wait=number))
+        await self.look()
+        for key in receives:
+            if (found := self._past.saved.get(key)) is not None and found.message_id:
+                await self.store.say(Said("give_back", key, wait=int(found.message_id)))
 
     async def patched(self, name: Name) -> bool:
         """See `Context.patched`. False is not saved: the records that show that the job had come
@@ -928,6 +964,8 @@ class Function:
         takes longer, for then no later attempt does."""
         self._refuse_in_step(name)
         async with self._begin(name, "wait") as call:
+            if wanted.kind == "receive":
+                self._receives[call.key] = call
             await self._enter(call)
             if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
                 await self.look()
@@ -938,6 +976,7 @@ class Function:
             else:
                 await self._replay(call, found.number)
             self._abandoned.pop(call.key, None)
+            self._receives.pop(call.key, None)
         return None if found is None or found.status == "missed" else found
 
     async def _wait_for(
@@ -1074,7 +1113,8 @@ def _completed(text: bytes, began: int) -> StepView:
 
 def _satisfies(found: StepView, wanted: Said) -> bool:
     """Whether what has ended one wait would have ended this one, too."""
-    return found.kind == "event" and found.status == "completed" and found.event in wanted.events
+    kind = "message" if wanted.kind == "receive" else "event"
+    return found.kind == kind and found.status == "completed" and found.event in wanted.events
 
 
 def end_of(timeout: Duration) -> float:

@@ -277,10 +277,10 @@ def waiting_call() -> ThreadWait | None:
     return wait if wait is not None and wait.serves(asyncio.current_task()) else None
 
 
-def finish_from_thread(context: Context, *, has_failed: bool) -> None:
+def finish_from_thread(context: Context, error: BaseException | None) -> None:
     """`Function.finish` for a function that has a process, and so no event loop of its own."""
-    if context.has_steps and context.function().is_unfinished:
-        finishing = context.function().finish(has_failed=has_failed)
+    if context.has_steps and context.function().needs_finish:
+        finishing = context.function().finish(error)
         asyncio.run_coroutine_threadsafe(finishing, context.event_loop or _spare_loop()).result()
 
 

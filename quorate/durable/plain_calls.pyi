@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from functools import partial
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from ..context import Context
     from ..tasks import Task
     from .function import Event, Function
+    from .mailbox import Message
     from .questions import Answer
     from .tries import Options
 P = ParamSpec('P')
@@ -93,6 +94,37 @@ same in each attempt, another one if people have the step repeated."""
 
     @overload
     def ask(self, question: str, returns: Any, *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[Any] | None:
+        ...
+
+    @overload
+    def receive(self, name: Name, kind: type[R], *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[R] | None:
+        ...
+
+    @overload
+    def receive(self, name: Name, kind: Any=Any, *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[Any] | None:
+        ...
+
+    def reply(self, message: Message[Any] | str, value: Any=None) -> None:
+        """Answers a received message, or the message with this id. Its sender gets `value`."""
+        ...
+
+    def reject(self, message: Message[Any] | str, reason: str) -> None:
+        """Refuses a received message. A sender that waits gets MessageRejected with the reason."""
+        ...
+
+    def publish(self, name: str, value: Any) -> None:
+        """Sets a state that clients read with `handle.state(name)`, also while the function sleeps
+and after it has ended."""
+        ...
+
+    def close_mailbox(self) -> None:
+        """Refuses further messages. Those that were accepted can still be received, so a function
+that closes its mailbox and then empties it leaves no message behind."""
+        ...
+
+    def inheriting(self, *, metadata: bool=True, keys: bool=False) -> AbstractContextManager[None]:
+        """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
+over from this job. Outside of such a block they inherit the metadata, but not the keys."""
         ...
 
     def part(self, *names_: Name) -> AbstractContextManager[None]:

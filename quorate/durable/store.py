@@ -111,7 +111,7 @@ class NoStore(Store):
         return StepsAnswer([])
 
     async def say(self, said: Said) -> MoveAnswer:
-        if said.kind == "wait":
+        if said.kind in ("wait", "receive"):
             told = (
                 "nobody can end this wait, as no worker runs the task: submit it, or test it with "
             )

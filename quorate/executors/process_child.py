@@ -242,14 +242,14 @@ class Process:
                 if inspect.iscoroutine(value):  # of a decorator around an `async def`
                     value = asyncio.run(value)
             except BeginAgain as again:
-                finish_from_thread(context, has_failed=True)
+                finish_from_thread(context, again)
                 return (
                     wire.Halted() if context.is_cleaning_up else wire.Again(encode(again.payload))
                 )
             finally:
                 end_child(sys.exception())
                 _stop_alarm()
-                finish_from_thread(context, has_failed=sys.exception() is not None)
+                finish_from_thread(context, sys.exception())
             if context.is_cleaning_up:
                 return wire.Halted()
             return wire.Done(None if value is None else encode_result(value))

@@ -77,5 +77,5 @@ async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
         raise cause_of(stub, error) from error.__cause__
     finally:
         if stub.has_steps:
-            await stub.function().finish(has_failed=sys.exception() is not None)
+            await stub.function().finish(sys.exception())
         await tools.close()

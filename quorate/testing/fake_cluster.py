@@ -60,6 +60,7 @@ RESOURCES = frozenset(
     (
         *("jobs", "dlq", "workflows", "events", "questions", "locks", "limits", "queues", "tasks"),
         *("rules", "hooks", "templates", "schedules", "calendars", "secrets", "store", "undo"),
+        "messages",
     )
 )
 USE_A_NODE = "use `local_node` or the fixture `quorate_worker`"
@@ -291,6 +292,10 @@ class FakeCluster:
             return self._send(method, path, parts, query, head, body or b"")
 
         match method, parts:
+            case "GET", ["jobs", job_id, "messages" | "state", _] if waits:
+                response = await self._wait_for_function(job_id, send)
+            case "POST", ["messages"] | ["jobs", _, "messages"]:
+                response = await self._send_message(send)
             case "GET", ["jobs" | "workflows", _, *_] if waits:
                 response = await self._wait(parts[0], parts[1], send)
             case "POST" | "PUT", ["locks", name]:
@@ -376,6 +381,36 @@ class FakeCluster:
         reasons = "; ".join(f"{step['id']} waits: {self._step_obstacle(step)}" for step in steps)
         raise QuorateError(f"workflow {wanted} is not over: {reasons or f'it is {found.status}'}")
 
+    async def _send_message(self, send: Callable[[], Response]) -> Response:
+        response = send()
+        if response.status < 400 and (run := self._runs.get(int(response.json()["job_id"]))):
+            run.check_mailbox()
+        return response
+
+    async def _wait_for_function(self, job_id: str, send: Callable[[], Response]) -> Response:
+        """Answers a request that waits for a reply or a state. Raises QuorateError if nothing in
+        the test can bring it about."""
+
+        def has_come(response: Response) -> bool:
+            view = response.json()
+            if response.status >= 400 or view.get("is_final") or view.get("published_at"):
+                return True
+            return view.get("status", "unread") not in ("unread", "received")
+
+        await self._work(until=lambda: has_come(send()))
+        with self._lock:
+            response = send()
+            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
+        if has_come(response):
+            return response
+        if others_run:
+            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            return response
+        job = self._known[int(job_id)]
+        raise QuorateError(
+            f"job {job.id} ({job.name}) has not replied or published yet. It {self._obstacle(job)}"
+        )
+
     def _step_obstacle(self, step: Mapping[str, Any]) -> str:
         job = self._known.get(int(step.get("job_id") or 0))
         return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
@@ -385,8 +420,9 @@ class FakeCluster:
         run = self._runs.get(int(job.id))
         if run is not None and run.is_away:
             return (
-                f"waits for {run.waits_for}: bring it with `app.client.events.send` or "
-                "`app.client.questions.answer`, or let the wait time out with `jobs.advance`"
+                f"waits for {run.waits_for}: bring it with `app.client.events.send`, "
+                "`handle.send` or `app.client.questions.answer`, or let the wait time out with "
+                "`jobs.advance`"
             )
         if run is not None and run.is_parked:
             return f"was put off {job.attempt} times: what it waits for does not come in this test"
@@ -622,7 +658,13 @@ class FakeCluster:
         run = self._runs.get(job.job_id)
         if run is None or run.assignment.payload != job.payload:
             events = [(name, p) for sent, name, p in [*self._events.values()] if job.job_id < sent]
-            run = self._runs[job.job_id] = Run(self._app.tasks[job.name], job, events, self._call)
+            from .node_mailbox import NodeMailbox
+
+            task, mailbox = (
+                self._app.tasks[job.name],
+                NodeMailbox(self._node, self._lock, job.job_id),
+            )
+            run = self._runs[job.job_id] = Run(task, job, events, self._call, mailbox)
         run.assignment, self._active[run] = job, self._next_id
         token = _INSIDE.set((*_INSIDE.get(), run))
         try:
@@ -652,7 +694,7 @@ class FakeCluster:
 
     async def _call(self, caller: Run, asked: Called) -> Any:
         """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
-        request, submitted = asked.request, list["Handle[Any]"]()
+        request, submitted = self._inheriting(caller, asked.request), list["Handle[Any]"]()
         if asked.task is not None and asked.task.kind == "async":
             submitted.append(await self._submit_request(request))
         else:  # a plain task runs in the thread of a plain caller
@@ -669,6 +711,18 @@ class FakeCluster:
         if asked.undo is not None:
             caller.undos.append((asked.undo, job.id))
         return output if asked.task is None else asked.task._convert()(output)
+
+    def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
+        """The request with the metadata and keys that a real node would add."""
+        from ..durable.called import INHERITED
+
+        view = self._get("jobs", str(caller.assignment.job_id)).json()
+        merged = {
+            name: {**view[name], **(getattr(request, name) or {})}
+            for name in INHERITED.get()
+            if view.get(name)
+        }
+        return msgspec.structs.replace(request, **merged) if merged else request
 
     def _undo_calls(self, run: Run) -> None:
         """Submits the undo of each call of a job that has failed or was cancelled, latest first."""

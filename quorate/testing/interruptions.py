@@ -22,6 +22,7 @@ from ..durable.store import Said
 from ..durable.unawaited import NeverAwaited
 from ..wire.durable import MoveAnswer, StepView
 from .attempt import run_attempt
+from .memory_mailbox import MemoryMailbox
 from .memory_store import MemoryStore
 from .places import Chances, keeping_origins
 from .script import Diverged, Replay, Script
@@ -65,6 +66,8 @@ class SavedStore(MemoryStore):
         for name, value in vars(self).items():
             if isinstance(value, list | dict):
                 setattr(made, name, value.copy())
+        assert isinstance(self.mailbox, MemoryMailbox)
+        made.mailbox = self.mailbox.copy()
         made._listeners, made.snapshots, made.is_whole = [], [], False
         return made
 
@@ -88,7 +91,9 @@ class Interruptions:
 
     async def survive(self, events: Iterable[tuple[str, Any]]) -> Outcome:
         """What the function comes to; NotDurable if that hangs on where it is interrupted."""
+        mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SavedStore()
+        store.mailbox = mailbox
         self._stub.recorder.script = self._whole
         for event in events:
             store.send(*event)

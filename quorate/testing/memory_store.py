@@ -17,9 +17,11 @@ from ..durable.names import Name
 from ..durable.store import Patience, Said, Store
 from ..wire.durable import MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
+from .memory_mailbox import MOVES, Mailbox, MemoryMailbox
 
 IDLE = Patience(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
 NULL = Raw(b"null")
+WAITS = ("event", "message")
 ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
 
 
@@ -59,6 +61,7 @@ class MemoryStore(Store):
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
         self.questions: dict[int, Asked] = {}  # to people, by the number of their wait
         self.answers: dict[bytes, Raw] = {}  # in advance, by the name of the question
+        self.mailbox: Mailbox = MemoryMailbox()
         self._heard: dict[str, int] = {}
         self._skipped = 0.0
         self._due: dict[int, float] = {}  # by number, when sleeps and pauses end
@@ -92,6 +95,12 @@ class MemoryStore(Store):
             if self._take_event(wait):
                 break
         self._tell()
+
+    def check_mailbox(self) -> bool:
+        """Gives unread messages to the open receives. Returns whether one of them got any."""
+        taken = [self._take_event(wait) for wait in [*self.waiting] if wait.kind == "message"]
+        self._tell()
+        return any(taken)
 
     def answer(self, number: int, value: Raw, by: str = "test") -> None:
         """Somebody answers this question."""
@@ -159,7 +168,9 @@ class MemoryStore(Store):
             return MoveAnswer("payload_too_large", told)
         if said.kind == "leave":
             return self._leave(said)
-        if said.kind == "wait":
+        if said.kind in MOVES:
+            return self.mailbox.apply(said)
+        if said.kind in ("wait", "receive"):
             self._open(said)
         elif said.kind == "missed":
             found = [item for item in self.waiting if item.number == said.wait]
@@ -188,7 +199,7 @@ class MemoryStore(Store):
         return MoveAnswer()
 
     def _leave(self, said: Said) -> MoveAnswer:
-        if said.known != sum(item.kind == "event" and not _is_missed(item) for item in self.ended):
+        if said.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
             return MoveAnswer("news")
         if self.idle == "leave":
             self.away_until = self.time() + said.seconds
@@ -198,8 +209,9 @@ class MemoryStore(Store):
         return MoveAnswer("news")
 
     def _open(self, said: Said) -> None:
+        kind = "message" if said.kind == "receive" else "event"
         wait = StepView(
-            msgspec.json.decode(said.name), "event", "waiting", said.wait, said.began,
+            msgspec.json.decode(said.name), kind, "waiting", said.wait, said.began,
             event="\n".join(said.events),
         )  # fmt: skip
         self._due[said.wait] = self.time() + said.seconds
@@ -214,6 +226,11 @@ class MemoryStore(Store):
     def _take_event(self, wait: StepView) -> bool:
         """The first one that it has not got yet."""
         asked = (wait.event or "").split("\n")
+        if wait.kind == "message":
+            if (message := self.mailbox.take(asked)) is not None:
+                self._end(wait, "completed", message.payload, message.topic)
+                self.ended[-1] = replace(self.ended[-1], message_id=message.id)
+            return message is not None
         found = [e for e in self.sent if e.name in asked and e.number > self._heard.get(e.name, 0)]
         if found:
             self._heard[found[0].name] = found[0].number
@@ -225,7 +242,7 @@ class MemoryStore(Store):
     ) -> None:
         self.waiting.remove(wait)
         self.questions.pop(wait.number, None)
-        self._add(names.read(wait.name), "event", status, value, wait.began, event, by)
+        self._add(names.read(wait.name), wait.kind, status, value, wait.began, event, by)
 
     def _add(
         self, name: bytes, kind: str, status: str,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from .. import payloads
 from ..attempts.endless import LOCK_OWNERS
 from ..attempts.failures import retry_after_ms, text_of, trace_of, type_name
 from ..context import CURRENT
+from ..durable.called import INHERITED, INHERITED_BY_DEFAULT
 from ..durable.function import STEP
 from ..durable.names import _PARTS
 from ..errors import BeginAgain, NonRetryable, RetryLater
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from ..wire.durable import MoveAnswer
     from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked
+    from .node_mailbox import NodeMailbox
 
 POSTPONED_MAX = 100  # then what the job waits for never comes
 PARKED_MS = 86_400_000  # the pause after that
@@ -87,6 +90,7 @@ class Run:
         assignment: Assignment,
         events: Iterable[tuple[str, Any]],
         run_call: Callable[[Run, Called], Awaitable[Any]],
+        mailbox: NodeMailbox,
     ) -> None:
         self.assignment = assignment  # of the latest attempt
         self._task = task
@@ -95,7 +99,7 @@ class Run:
         self.undos: list[tuple[JobRequest, str]] = []  # with the id of the called job
         self._postponed = 0
         self._context: ContextStub | None = None
-        self._store = EagerStore()
+        self._store, self._mailbox = EagerStore(), mailbox
         self._early_events = [*events]
         self._interrupt: Callable[[], object] = lambda: None
         self._is_stopped = self._has_ended = False
@@ -115,9 +119,11 @@ class Run:
         context = self._context = self._next_context()
         # A job that is submitted inside a step of another job is not part of that step.
         step, parts, owners = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
+        inherited = INHERITED.set(INHERITED_BY_DEFAULT)
         try:
             outcome = await self._outcome(context)
         finally:
+            INHERITED.reset(inherited)
             STEP.reset(step)
             _PARTS.reset(parts)
             LOCK_OWNERS.reset(owners)
@@ -151,6 +157,7 @@ class Run:
         except BeginAgain as again:
             self._raw = given(payloads.encode(again.payload))
             self._store, self.undos = EagerStore.after(self._store), []
+            self._mailbox.begin_again()
             return self._postpone(context, again)
         except RetryLater as later:
             return self._postpone(context, later)
@@ -180,6 +187,7 @@ class Run:
         )
         context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
         context.recorder.non_retryable = self._task.non_retryable
+        self._store.mailbox = self._mailbox
         context.recorder.store, self._store.run_call = self._store, self._run_call
         self._interrupt = context.request_stop
         while self._early_events:
@@ -198,7 +206,7 @@ class Run:
                     limit.reschedule(0)
 
             self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
-            return await run_alone(work, context)
+            return await run_alone(_finished(work, context), context)
 
     async def _call(self, context: ContextStub) -> Any:
         task, signature = self._task, self._task.signature()
@@ -226,6 +234,12 @@ class Run:
         self.is_away &= not is_woken
         return is_woken
 
+    def check_mailbox(self) -> None:
+        """A message has come. A function that begins again after each one is not stuck."""
+        self._postponed = 0
+        if not self._has_ended and self._store.hear_of_message():
+            self.is_away = False
+
     @property
     def questions(self) -> Mapping[int, Asked]:
         """The open questions of the function, by the number of their wait."""
@@ -243,6 +257,16 @@ class Run:
             repr(asked[wait.number].text if wait.number in asked else wait.event)
             for wait in self._store.waiting
         )
+
+
+async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+    """Gives back the messages of cancelled receives, as a worker does."""
+    try:
+        return await work
+    finally:
+        error = sys.exception()
+        if context.has_steps and (error is None or isinstance(error, BeginAgain)):
+            await context.function().finish(error)
 
 
 def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
@@ -291,6 +315,14 @@ class EagerStore(MemoryStore):
         if said.kind == "leave" and not answer.code:
             self._loop, self._listeners, self.away_seconds = None, [], said.seconds
         return answer
+
+    def hear_of_message(self) -> bool:
+        """Whether a receive has got it."""
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.check_mailbox)
+            return False
+        return self.check_mailbox()
 
     def hear(self, event: str, payload: Any) -> bool:
         """Whether it is waited for."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection, Iterable
 
     from ..durable.function import Function
+    from .memory_mailbox import MemoryMailbox
     from .memory_store import MemoryStore
     from .script import Script
 
@@ -183,6 +184,11 @@ class ContextStub(Context):
 
             self.recorder.store = MemoryStore()
         return self.recorder.store
+
+    @property
+    def mailbox(self) -> MemoryMailbox:
+        """Put messages here before the task runs. Afterwards it has the replies and the state."""
+        return cast("MemoryMailbox", self.store.mailbox)
 
     def unused_events(self) -> str:
         """Those that were sent, and that the function has not waited for; empty if there are

@@ -28,6 +28,7 @@ ONLY_DEAD_FROM_STEP = (
 Kind = Literal[
     "completed", "failed", "tried", "sleep", "slept", "wait", "call", "missed", "close", "leave",
     "again", "clean_up",
+    "receive", "reply", "reject", "give_back", "publish", "close_mailbox",
 ]  # fmt: skip
 Number = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 WaitNumber = Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]
@@ -58,7 +59,11 @@ class Move(Request):
     many seconds, unless others have ended more waits than `known`. `again`: the job begins anew,
     with `value` as its payload. `clean_up`: the function has steps to run when its job is
     cancelled. A cancellation then only adds a record of the kind `cancellation` and wakes the
-    function, and the job ends when an attempt fails with the error type `cancelled`."""
+    function, and the job ends when an attempt fails with the error type `cancelled`.
+
+    `receive` is a `wait` for a message whose topic is among `events`. `reply` and `reject` answer
+    the message whose id is `wait`, with `value`, and `give_back` makes it unread again. `publish`
+    sets the state that `events` names to `value`. After `close_mailbox` messages are refused."""
 
     job_id: JobId
     attempt: AttemptNumber
@@ -79,10 +84,12 @@ class Move(Request):
 
 class CallRequest(Request):
     """A job as POST /v1/jobs takes it. `undo` takes back what it has done if its caller fails for
-    good; its payload is an object, to which the field `job` is added, as with `on_success`."""
+    good; its payload is an object, to which the field `job` is added, as with `on_success`.
+    `inherit`: what the job takes over from its caller; by default the metadata."""
 
     job: JobRequest
     undo: LaterRequest | None = None
+    inherit: list[Literal["metadata", "keys"]] | None = None
 
 
 def name_text(name: Any) -> str:
@@ -129,7 +136,8 @@ class StepView(Answer):
 
     name: JsonValue
     kind: Annotated[
-        str, choice("step", "sleep", "event", "job", "question", "clean_up", "cancellation")
+        str,
+        choice("step", "sleep", "event", "job", "question", "message", "clean_up", "cancellation"),
     ] = "step"
     status: Annotated[
         str, choice("completed", "failed", "retrying", "waiting", "missed", "cancelled")
@@ -145,6 +153,7 @@ class StepView(Answer):
     due_seconds: Annotated[float | None, Meta(description="Until it ends by itself.")] = None
     job_id: Annotated[str | None, Meta(description="The job that is waited for.")] = None
     by: Annotated[str | None, Meta(description="Who has answered.")] = None
+    message_id: Annotated[str | None, Meta(description="The message that was received.")] = None
 
 
 class SavedStep(StepView):

@@ -56,8 +56,8 @@ class FunctionPort(JobPort):
         if not context.has_steps:
             return error
         function = context.function()
-        if function.is_unfinished or context.unawaited is not None:
-            await function.finish(has_failed=error is not None, gives_up=lambda: run.settled)
+        if function.needs_finish or context.unawaited is not None:
+            await function.finish(error, gives_up=lambda: run.settled)
         if context.is_cleaning_up and (error is None or isinstance(error, BeginAgain)):
             return asyncio.CancelledError()
         return error

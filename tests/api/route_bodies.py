@@ -20,6 +20,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/store/jobs": {"job_ids": ["1"]},
     "POST /v1/store/files": {"files": []},
     "POST /v1/steps": {"moves": [{"job_id": "1", "attempt": 1, "number": 1, "kind": "completed"}]},
+    "POST /v1/messages": {"job": {"name": "t", "unique_key": "u"}},
     "POST /v1/schedules": NEVER,
     "POST /v1/schedules/preview": NEVER,
     "PUT /v1/schedules/{schedule_id}": NEVER,

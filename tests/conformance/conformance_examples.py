@@ -124,6 +124,11 @@ async def question(caller: Caller) -> Names:
     return names | {"question_id": asked["id"], "link": f"{row.id}-{secret}"}
 
 
+async def job_with_key(caller: Caller) -> Names:
+    key = caller.new_name()
+    return await pending_job(caller, unique_key=key) | {"unique_key": key}
+
+
 async def undo_entry(caller: Caller) -> Names:
     chosen = {"ids": [(await pending_job(caller))["job_id"]]}
     return {"undo_id": (await caller.must("POST", "/v1/jobs/cancel", chosen))["undo"]}
@@ -274,6 +279,8 @@ EXAMPLES: dict[str, Example] = {
         running_job,
         {"moves": [{**MOVE, "kind": "completed", "value": 1}]},
         (
+            {"moves": [{**MOVE, "kind": "publish", "events": ["state"], "value": 1}]},
+            {"moves": [{**MOVE, "kind": "receive", "wait": 1, "events": ["never"]}]},
             {"moves": [{**MOVE, "kind": "again", "value": 1}]},
             {"moves": [{**MOVE, "kind": "wait", "wait": 1, "events": ["never"]}]},
             {"moves": [{**MOVE, "kind": "wait", "wait": 1, "question": QUESTION}]},
@@ -286,6 +293,12 @@ EXAMPLES: dict[str, Example] = {
                 )
             ),
         ),
+    ),
+    "POST /v1/jobs/{job_id}/messages": Example(body={"payload": "p"}),
+    "POST /v1/messages": Example(
+        job_with_key,
+        {"payload": "p", "job": {**JOB, "unique_key": "{name}"}},
+        ({"payload": "p", "task": "{task}", "unique_key": "{unique_key}", "queue": "{queue}"},),
     ),
     "POST /v1/store/jobs": Example(running_job, {"job_ids": ["{job_id}"]}),
     "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),

@@ -86,6 +86,14 @@ EXAMPLES: dict[str, list[Any]] = {
         {**MOVE, "kind": "call", "wait": 1, "value": {"job": {**TASK, "payload": 1}, "undo": TASK}},
         {**MOVE, "kind": "tried", "pause": 1, "known": 1},
         {**MOVE, "kind": "again", "value": 1},
+        {**MOVE, "kind": "receive", "name": "n", "wait": 1, "seconds": 60, "events": ["t"]},
+        {**MOVE, "kind": "publish", "events": ["state"], "value": 1},
+        {**MOVE, "kind": "reply", "wait": 1, "value": 1},
+    ],
+    "MessageRequest": [{"payload": {"a": 1}}],
+    "AddressedMessageRequest": [
+        {"payload": {"a": 1}, "job": {**TASK, "unique_key": "<new>"}},
+        {"task": "t", "unique_key": "<job_key>", "queue": "default"},
     ],
     "TemplateRequest": TEMPLATES,
     "TemplateContent": TEMPLATES,
@@ -177,6 +185,7 @@ PATH_PARTS = {
     r"^PUT /v1/jobs/.*{job_id}$|/(secrets|steps|output-limit|events) {job_id}$": "<running>",
     r"/dlq/.*{job_id}$|/(retry|clone|result|logs) {job_id}$": "<dead>",
     r"{job_id}$": "<job>",
+    r"/state/{name} {name}$": "state",
     r"/poll {worker_id}$": "<worker_with_job>",
     r"/retry {workflow_id}$": "<failed_workflow>",
     r"^PUT /v1/tenants/{name}/encryption": "red",
@@ -229,10 +238,12 @@ USES = {
     "POST /v1/steps": [
         ("GET", "/v1/jobs/<running>/steps", None),
         ("GET", "/v1/jobs/<running>/why", None),
+        ("GET", "/v1/jobs/<running>/mailbox", None),
         ("GET", "/v1/questions?job_id=<running>", None),
         ("POST", "/v1/questions/<last_question>/answer", {"value": {"a": "x"}}),
     ],
     "POST /v1/answers/{link}": [("GET", "/v1/jobs/<running>/steps", None)],
+    "POST /v1/jobs/{job_id}/messages": [("GET", "/v1/jobs/<job>/messages", None)],
     "POST /v1/workers": [("GET", "/v1/scaling", None), ("GET", "/metrics", None)],
     "PUT /v1/jobs/{job_id}/fail": [("GET", "/v1/dlq/groups", None)],
 }
@@ -354,6 +365,13 @@ class Things:
         repeating = {**STEP, "after": ["a"], "payload": [{"$output": "a"}] * REPEATS}
         await self._flow({"id": "a", "wait_for": {"event": "<new>"}}, repeating)
         return await self._get("new")
+
+    async def job_key(self) -> str:
+        await self._ask("POST", "/v1/jobs", {**TASK, "unique_key": "<new>"})
+        return await self._get("new")
+
+    async def message(self) -> str:
+        return (await self._ask("POST", "/v1/jobs/<job>/messages", {}))["id"]
 
     async def _question(self, schema: Any) -> str:
         asked = {"text": "?", "schema": schema, "to": "<channel>"}

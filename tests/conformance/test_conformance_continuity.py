@@ -186,6 +186,16 @@ async def a_durable_function_that_calls(caller: Caller) -> AsyncIterator[None]:
 
 
 @kind
+async def a_job_with_unread_messages(caller: Caller) -> AsyncIterator[None]:
+    job = {"name": "echo", "queue": "held", "unique_key": "mail"}
+    sent = await caller.must("POST", "/v1/messages", {"job": job, "payload": "first"})
+    yield
+    await output(caller, sent["job_id"])
+    (kept,) = (await caller.must("GET", "/v1/messages/undelivered"))["items"]
+    assert (kept["id"], kept["payload"]) == (sent["id"], "first")
+
+
+@kind
 async def a_schedule_with_a_follow_up(caller: Caller) -> AsyncIterator[None]:
     then = {"name": "tell", "queue": QUEUE, "payload": {"of": "schedule"}}
     await caller.must(

@@ -35,7 +35,7 @@ PLAIN: dict[str, str] = {
         (
             "name", "queue", "queues", "task", "tasks", "id", "event", "events", "owner", "lock",
             "lock_owners", "locks", "source", "tenants", "release", "fair_by", "sticky_by",
-            "pointer", "schedule", "checkin",
+            "pointer", "schedule", "checkin", "topic",
         ),
         NAME,
     ),

@@ -77,6 +77,13 @@ FILLED_BY: dict[str, list[Filling]] = {
         ),
     ],
     "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
+    "mailboxes": [
+        Filling(route, {
+            f"{MACHINE}.mailboxes.table.BYTES_MAX": 650 * LIMIT,
+            f"{MACHINE}.mailboxes.table.BYTES_SHARE": 650 * SHARE,
+        })
+        for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
+    ],
     "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
     "backlogs": [
         Filling("POST /v1/events/{name}", {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from machine_values import Move, later, pick, spec_of
+from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.base.levels import ISOLATION
@@ -14,15 +15,22 @@ from cluster.machine.durable.records import (
     Await,
     Begin,
     Close,
+    CloseMailbox,
     Function,
+    GiveBack,
     Leave,
+    Publish,
     Record,
     Renew,
+    Reply,
     Save,
     Says,
     Wait,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.state import State
 
 
@@ -65,3 +73,31 @@ def question(state: State, m: Move) -> c.Command:
     told = 0 if row is None else row.told
     messages = c.JobGroup(spec_of(m.c), [b"{}"]) if m.c % 4 else None
     return TellQuestion(question_id, told + (m.d == 7), later(state, m.d), messages)
+
+
+def mailbox(state: State, m: Move) -> c.Command:
+    """Somebody sends a message, or a running function uses its mailbox."""
+    running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]
+    topic = ("a", "b")[m.d % 2]
+    if m.b % 2 and running:
+        job = running[m.a % len(running)]
+        row = state.tables.functions.find(job.id) or Function(job.id)
+        who = job.id, job.attempt, (row.said if row.attempt == job.attempt else 0) + 1
+        box = state.tables.mailboxes.by_job.get(job.id)
+        message_id = next(iter(box.received), 0) if box else 0
+        receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (MAILBOX + topic,)))
+        moves: list[Says] = [
+            Reply(*who, message_id, b"1" * (1 + m.d), m.d == 7), Publish(*who, topic, b"1" * m.a),
+            CloseMailbox(*who), GiveBack(*who, message_id), *[receive] * 4,
+        ]  # fmt: skip
+        return AdvanceFunctions(0, [moves[m.c % len(moves)]])
+    key = f"message{m.d}" if m.c % 3 == 0 else ""
+    if m.b == 0:
+        group = LinkedGroup(spec_of(m.c), [b"{}"], unique_keys=[f"box{m.a % 2}"])
+        replaces = m.c % 2 * c.ON_CONFLICT_REPLACE
+        group = replace(group, on_conflict=replaces, unique_ttl_ms=m.d * 1_000)
+        return SendMessage(0, group.spec.queue, topic, b"1", True, key, m.c, 5_000, [group])
+    job_id = max(pick([job.id for job in running] or [*state.tables.jobs], m.a), 0) % (1 << 53)
+    job = state.tables.jobs.get(job_id)
+    queue = "" if job is None else job.kind.spec.queue
+    return SendMessage(job_id, queue, topic, b"1", m.c < 4, key, m.c, 5_000)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 from machine_call_moves import calling
-from machine_function_moves import function, question
+from machine_function_moves import function, mailbox, question
 from machine_schedule_moves import SCHEDULE_KINDS
 from machine_template_moves import remake, template
 from machine_undo_moves import undoing
@@ -459,6 +459,7 @@ KINDS: tuple[Maker, ...] = (
     workflow, workflow, workflow, send_event, _lock, _lock,
     _postpone, _save, _alert,
     _breaker, _outage, _outage, _cost, _checkin, _started, function, function, question,
+    mailbox, mailbox,
     calling, calling, template, remake, _expire, undoing, undoing, undoing, _measure,
 )  # fmt: skip
 STEPS_MS = (0, 0, 0, 1, 7, 100, 499, 1_000, 5_500, -50, 70_000, 86_400_000)

@@ -55,6 +55,7 @@ from cluster.machine.jobs.notes import NoteJobs, Notes
 from cluster.machine.limits.breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import Attempt, JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.results import Rejected
 from cluster.machine.rules import DeleteRule, PutRule, Rule
@@ -261,6 +262,19 @@ SAMPLES: list[Command] = [
             Call(2, 3, 5, Wait(9, b'"c"'), [LinkedGroup(SPEC, [b"1"])], undo=Callback(SPEC)),
             Await(2, 3, 6, Wait(9, b'"d"', 10), Question("ok?", b"{}", "ops", "why", "x", 5)),
         ],
+    ),
+    SendMessage(
+        2,
+        "q",
+        "order",
+        b"1",
+        True,
+        "key",
+        9,
+        60_000,
+        [LinkedGroup(SPEC, [b"1"])],
+        KeySet((JobKey("a", "b"),)),
+        b"n",
     ),
     AnswerQuestion(2, b"true", "ann (k1)"),
     TellQuestion(2, 1, 5, c.JobGroup(SPEC, [b"x"])),

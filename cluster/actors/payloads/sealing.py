@@ -25,8 +25,12 @@ from cluster.machine.durable.records import (
     Begin,
     Call,
     Close,
+    CloseMailbox,
+    GiveBack,
     Leave,
+    Publish,
     Renew,
+    Reply,
     Says,
 )
 from cluster.machine.hooks import Hook
@@ -35,6 +39,7 @@ from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.job_changes import ChangeJob, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
 from cluster.machine.rules import Rule
@@ -155,6 +160,10 @@ class Sealer:
     def _move(self, move: Says | Begin, envelopes: Envelopes | None) -> Says | Begin:
         if isinstance(move, Leave | Close | Begin):
             return move
+        if isinstance(move, CloseMailbox | GiveBack):
+            return move
+        if isinstance(move, Reply | Publish):
+            return replace(move, value=_value(envelopes, move.value))
         if isinstance(move, Renew):
             return replace(move, payload=_value(envelopes, move.payload))
         if isinstance(move, Await | Call):
@@ -172,6 +181,10 @@ class Sealer:
         row = self._tables.functions.questions.find(command.question_id)
         envelopes = NOBODYS if row is None else self.data_keys.sealing(row.queue)
         return replace(command, value=_value(envelopes, command.value))
+
+    def _message(self, command: SendMessage) -> SendMessage:
+        payload = _value(self.data_keys.sealing(command.queue), command.payload)
+        return replace(command, payload=payload, groups=[*map(self.group, command.groups)])
 
     def _schedule(self, command: c.PutSchedule) -> c.PutSchedule:
         envelopes = self.data_keys.sealing(command.spec.queue)
@@ -370,6 +383,7 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     SaveCheckpoints: Sealer._checkpoints,
     AdvanceFunctions: Sealer._functions,
     AnswerQuestion: Sealer._answer,
+    SendMessage: Sealer._message,
     c.PutSchedule: Sealer._schedule,
     c.PutLinkedSchedule: Sealer._linked_schedule,
     c.TriggerSchedule: Sealer._trigger,

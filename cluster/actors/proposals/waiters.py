@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
@@ -37,19 +38,26 @@ class Waiters:
         return await self._ended(ticket, timeout_s)
 
     async def _ended(self, job_id: int, timeout_s: float) -> bool:
+        return await self.signalled((job_id,), timeout_s)
+
+    async def signalled(self, ids: Sequence[int], timeout_s: float) -> bool:
+        """True once one of these ids is that of a finished job, or is in `Effects.others_ended`.
+        It may also be True after a snapshot was installed, so the caller checks the state."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting = self._waiting.setdefault(job_id, set())
-        waiting.add(future)
+        sets = {each: self._waiting.setdefault(each, set()) for each in ids}
+        for waiting in sets.values():
+            waiting.add(future)
         try:
             async with asyncio.timeout(timeout_s):
                 await future
         except TimeoutError:
             return False
         finally:
-            waiting.discard(future)
-            # Others may wait for the job's next life by now: theirs is another set.
-            if not waiting and self._waiting.get(job_id) is waiting:
-                del self._waiting[job_id]
+            for each, waiting in sets.items():
+                waiting.discard(future)
+                # Others may wait for the job's next life by now: theirs is another set.
+                if not waiting and self._waiting.get(each) is waiting:
+                    del self._waiting[each]
         return True
 
     def _on_effects(self, effects: Effects, index: int) -> None:

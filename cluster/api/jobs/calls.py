@@ -14,6 +14,7 @@ from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.queues import apart
+from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
@@ -37,8 +38,10 @@ from cluster.machine.durable.records import (
 )
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.ending.outcomes import JobEnd, as_json, encode_outcome
+from cluster.machine.jobs.notes import read_notes
 from cluster.machine.results import PerJob, Rejected
 from quorate.wire import durable as wire
+from quorate.wire.parsing.job_fields import METADATA_MAX
 
 REFUSED = {
     Rejected.NOT_READY: ("news", "something has ended meanwhile: look first"),
@@ -52,6 +55,11 @@ REFUSED = {
         "payload_too_large",
         f"the results of one job have at most {wire.JOB_BYTES_MAX} bytes: store them elsewhere",
     ),
+    Rejected.MAILBOX_FULL: (
+        "payload_too_large",
+        "The mailbox has no room for more replies or state. Raise BeginAgain more often.",
+    ),
+    Rejected.MAILBOXES_FULL: ("steps_full", "The cluster has no room for replies or state now."),
     Rejected.AFTER_REFUSED: ("again", "what came before it was refused: say it again"),
 }
 NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
@@ -98,6 +106,7 @@ async def _command(services: Services, move: wire.Move) -> Call:
     require_rules(request.job, "/job")
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
+    _inherit(services, parse_job_id(move.job_id), request)
     group = apart(group_alone(request.job, services.clock.now_ms(), settings))
     admit(services, wanted_by([group]))
     await give_to_tasks(services, [group])
@@ -107,6 +116,21 @@ async def _command(services: Services, move: wire.Move) -> Call:
     who = parse_job_id(move.job_id), move.attempt, move.number
     notes = notes_of(request.job)
     return Call(*who, wait, [linked], keys_of(request.job), undo, notes=notes)
+
+
+def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None:
+    """Adds the caller's metadata and keys to the job, as far as the request asks for them. The
+    job's own entries win. Inherited metadata beyond the limit is left out, so that the call does
+    not fail because of it."""
+    tables, job = services.raft.state.tables, request.job
+    inherited = ("metadata",) if request.inherit is None else request.inherit
+    if "metadata" in inherited and (notes := tables.job_notes.of(caller)):
+        given = job.metadata or {}
+        others = [each for each in read_notes(notes).metadata.items() if each[0] not in given]
+        job.metadata = dict(others[: METADATA_MAX - len(given)]) | given or None
+    if "keys" in inherited and (row := tables.job_keys.jobs.get(caller)) is not None:
+        keys = {shown(key.name): key.value for key in row.keys.keys}
+        job.keys = keys | (job.keys or {}) or None
 
 
 def refused(code: int) -> wire.MoveAnswer:

@@ -19,6 +19,8 @@ from cluster.api.render import time_field, time_text
 from cluster.machine.durable.cancelling import FORCE_AFTER_MS
 from cluster.machine.durable.records import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
+from cluster.machine.mailboxes.delivery import is_receive
+from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.views import JobView
 from cluster.step_store import with_values
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
@@ -106,7 +108,10 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
         yield f"it was cancelled and ends after its clean-up steps; to skip them, {again}", 0
     for wait in row.waits[:WAITS_TOLD_MAX]:
         what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
-        if wait.events:
+        if is_receive(wait):
+            topics = " or ".join(name.removeprefix(MAILBOX) for name in wait.events)
+            what = f"a message with topic {topics} (`quorate messages send {view.id}`)"
+        elif wait.events:
             events = " or ".join(map(shown, wait.events))
             what = f"event {events}"
         elif wait.question:

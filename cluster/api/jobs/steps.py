@@ -21,6 +21,7 @@ from cluster.api.jobs.calls import as_job, call_again, call_of, refused
 from cluster.api.jobs.function_data import with_data_quoted
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
+from cluster.api.jobs.mailbox_moves import MAILBOX_KINDS, mailbox_move
 from cluster.api.jobs.past_steps import first_again, function_of
 from cluster.api.jobs.submission import NO_ROOM, propose
 from cluster.api.render import time_field
@@ -42,6 +43,8 @@ from cluster.machine.durable.records import (
 )
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.levels import RELAYS
+from cluster.machine.mailboxes.delivery import is_receive
+from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.model import RetrySpec
 from cluster.machine.results import PerJob, Rejected
 from cluster.machine.views import JobView
@@ -203,6 +206,8 @@ async def _prepared(
         raise ProblemError("validation", told) from None
     if told := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", told)
+    if move.kind in MAILBOX_KINDS:
+        return mailbox_move(services, now_ms, job_id, move), 0, ()
     spec = job.kind.spec
     if move.kind == "clean_up":
         require_level(services.raft.feature_level, ISOLATION, "clean-up after a cancellation needs")
@@ -230,6 +235,8 @@ def _command(
         return Leave(*who, move.known, now_ms + took_ms), 0
     if move.kind == "wait":
         events = tuple(map(own, move.events))
+        if any(name.startswith(MAILBOX) for name in events):
+            raise ProblemError("validation", "The name of an event must be printable.")
         wait = Wait(move.wait, name, now_ms + took_ms if took_ms else 0, events, move.began)
         return Await(*who, wait, questions.question_of(move.question)), 0
     if move.kind == "close":
@@ -330,15 +337,18 @@ def _ended(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.S
     is_ahead = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
     if is_ahead and kind == "sleep":
         status = "cancelled" if is_over else "waiting"
-    is_answer, value = record.kind == records.ANSWER, bytes(record.value)
+    value = bytes(record.value)
+    is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(MAILBOX)
     return wire.StepView(
-        Raw(record.name), kind, status, number,
+        Raw(record.name), "message" if is_message else kind, status, number,
         record.began, Raw(value if value not in (b"", ABSENT) else b"null"),
-        None if is_answer else shown(record.event) or None, record.attempt, record.took_ms / 1000,
+        None if is_answer else _event_name(record.event) or None, record.attempt,
+        record.took_ms / 1000,
         None if is_ahead else time_field(record.at_ms),
         time_field(record.at_ms) if is_ahead else None,
         (record.at_ms - now_ms) / 1000 if is_ahead else None,
         by=record.event if is_answer else None,
+        message_id=str(record.heard) if is_message else None,
     )  # fmt: skip
 
 
@@ -346,12 +356,19 @@ def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
     for wait in waits:
         yield wire.StepView(
             Raw(wait.name), _kind_of(wait), "waiting", wait.number, wait.began,
-            event=", ".join(map(shown, wait.events)) or None,
+            event=", ".join(map(_event_name, wait.events)) or None,
             due_at=time_field(wait.due_ms),
             due_seconds=max(wait.due_ms - now_ms, 0) / 1000 if wait.due_ms else None,
             job_id=str(wait.awaited_job) if wait.awaited_job else None,
         )  # fmt: skip
 
 
+def _event_name(name: str) -> str:
+    """The name of an event, or the topic of a message, as the function knows it."""
+    return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else shown(name)
+
+
 def _kind_of(wait: Wait) -> str:
+    if is_receive(wait):
+        return "message"
     return "question" if wait.question else "event" if wait.events else "job"

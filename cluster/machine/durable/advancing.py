@@ -21,6 +21,7 @@ from cluster.machine.durable.records import (
     Close,
     Function,
     Leave,
+    MailboxMove,
     Renew,
     Save,
     Says,
@@ -35,6 +36,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.holding import has_stopped
 from cluster.machine.jobs.ending.unfinished import cancelled_for, step_aside
 from cluster.machine.jobs.moves import cancel_one
+from cluster.machine.mailboxes import delivery
 from cluster.machine.results import PerJob, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -84,6 +86,8 @@ def _advance(
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # nearly all
         code = _save(state, table, job, row, move)
+    elif isinstance(move, MailboxMove):
+        code = delivery.apply_move(state, job, move, effects)
     else:
         code = _book(state, job, row, move, effects)
     if not code:
@@ -142,6 +146,10 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
     if fault := _fault_of(state, row, wait.size):
         return fault
+    if delivery.is_receive(wait) and state.level >= ISOLATION:
+        table.open(row, wait)
+        delivery.receive(state, row, wait, effects)
+        return 0
     if wait.events and state.level >= ISOLATION:
         retention.note_wait(state, wait)
         if retention.report_loss(state, row, wait):

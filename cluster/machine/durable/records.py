@@ -180,7 +180,33 @@ class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
     payload: Text
 
 
-Says = Save | Await | Leave | Close | Call | Renew
+class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
+    """The answer to a message that the function has received, or the reason why it `rejects` it."""
+
+    message_id: Id
+    value: Text
+    rejects: bool = False
+
+
+class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
+    """A part of the function's state, for anybody who may read its payloads."""
+
+    name: EventName
+    value: Text
+
+
+class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
+    """Further messages for this job are refused."""
+
+
+class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
+    """The receive that got this message was cancelled, and no later one has taken it over."""
+
+    message_id: Id
+
+
+MailboxMove = Reply | Publish | CloseMailbox | GiveBack
+Says = Save | Await | Leave | Close | Call | Renew | MailboxMove
 
 
 class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):

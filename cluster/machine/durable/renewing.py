@@ -8,6 +8,7 @@ from cluster.machine.durable.records import Function
 from cluster.machine.durable.waking import functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.unfinished import step_aside
+from cluster.machine.mailboxes import delivery
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -20,6 +21,7 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, ())
+    delivery.begin_again(state, job.id)
     row.restarts, row.away = row.restarts + 1, 0
     job.payload, job.failures = payload, 0
     step_aside(state, job, state.now_ms, effects)

@@ -19,6 +19,7 @@ from cluster.machine.durable.records import (
     Record,
 )
 from cluster.machine.results import Rejected
+from cluster.machine.mailboxes.table import MAILBOX
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -86,6 +87,7 @@ def repeat(
             for n, each in enumerate(row.records)
         ]
     row.heard = _heard(row, kept)
+    state.tables.mailboxes.rewind(job_id, row.records, kept)
     table.put_records(row, _only(row.records, kept))
     row.restarts, row.away = row.restarts + 1, 0
     return True
@@ -117,6 +119,6 @@ def _heard(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
     """Events of which the function no longer knows come again."""
     heard = dict(row.heard or {})
     for each, is_kept in zip(row.records, kept, strict=True):
-        if each.event and not is_kept:
+        if each.event and not is_kept and not each.event.startswith(MAILBOX):
             heard[each.event] = min(heard.get(each.event, 0), each.heard - 1)
     return heard or None

@@ -19,6 +19,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique import forget_keys
 from cluster.machine.jobs.moves import end_waiting
 from cluster.machine.locks import PREFIX as LOCK
+from cluster.machine.mailboxes import ending as mailboxes
+from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
 from cluster.machine.tables import Block
@@ -77,6 +79,7 @@ EXPIRES: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
     CHECKIN: expected,
     PAST_EVENT: forget_event,
     BACKLOG: retention.check,
+    MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
 }
 

@@ -11,6 +11,7 @@ from cluster.machine.jobs.keys.lines import live_before
 from cluster.machine.jobs.keys.unique import can_hold_again
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.links.urgency import PENDING
+from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.results import Rejected
 from cluster.machine.time.shift import is_named
 from cluster.machine.undo.former import Former, mark
@@ -156,6 +157,6 @@ def why_replayed_stays(state: State, letter: DeadJob, beside: Beside) -> Rejecte
         return Rejected.NOT_READY
     if mark(job) != beside.former.marks.get(job_id):
         return Rejected.STALE_VERSION
-    if any(watcher.kind != CALLBACKS for watcher in tables.watched.of(job_id)):
+    if any(watcher.kind not in (CALLBACKS, MAILBOXES) for watcher in tables.watched.of(job_id)):
         return Rejected.UNDONE
     return None

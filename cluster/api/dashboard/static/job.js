@@ -8,6 +8,7 @@ import { between, duration, money, pointTime, readable } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Logs } from "./log.js";
+import { Mailbox } from "./mailbox.js";
 import { Asked } from "./questions.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
 import { Steps } from "./steps.js";
@@ -117,6 +118,7 @@ export function Job({ id, close }) {
     <${Why} key=${`${job.status}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
     ${job.error_message && html`<p class="error"><b>${job.error_type}</b> ${job.error_message}</p>`}
+    <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}
     <${Logs} key=${job.status} id=${job.id} isRunning=${isRunning} />

@@ -33,6 +33,7 @@ from cluster.machine.jobs.storage.columns import (
     weight,
 )
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
+from cluster.machine.mailboxes.ending import retire as retire_mailbox
 from cluster.machine.model import JobChanges, JobSpec, changed_spec
 from cluster.machine.results import PerJob, Rejected, Result
 from cluster.machine.time.shift import is_named, set_extra_back
@@ -386,6 +387,7 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
         tables.checkpoints.drop(job_id)
         tables.functions.drop(job_id)
         tables.callers.let_go(job_id)
+        retire_mailbox(state, job_id)
         tables.turns.forget(job_id)
     return gone
 

@@ -1,0 +1,71 @@
+// The mailbox of a job: the state that its function has published, its messages, and a form to send one.
+import { useState } from "./hooks.js";
+import { change, query } from "./api.js";
+import { count, pretty } from "./format.js";
+import { html } from "./html.js";
+import { usePoll } from "./live.js";
+import { Dialog, Line, Time } from "./parts.js";
+
+const SHOWN = 20;
+const COLORS = { unread: "pending", received: "completed", replied: "completed", rejected: "failed", undelivered: "failed", unanswered: "cancelled" };
+
+/** Numbers keep their digits, also beyond the precision of JavaScript. */
+function parsed(text) {
+  const exact = (_, value, found) => (typeof value === "number" && found && JSON.rawJSON ? JSON.rawJSON(found.source) : value);
+  try {
+    return text.trim() ? JSON.parse(text, exact) : null;
+  } catch (error) {
+    throw new Error(`The message is not JSON: ${error.message}. Put a text in quotes.`);
+  }
+}
+
+function Send({ id, topics, close }) {
+  const [fields, set] = useState({ topic: topics[0] || "default", payload: "" });
+  const act = async () => {
+    await change("POST", `/v1/jobs/${id}/messages`, { topic: fields.topic, payload: parsed(fields.payload) });
+  };
+  return html`<${Dialog} title=${`Send a message to job ${id}`} verb="Send" act=${act} close=${close}>
+    <${Line} title="Topic" name="topic" fields=${fields} set=${set} required />
+    <label>Message as JSON
+      <textarea name="payload" spellcheck="false" rows="6" value=${fields.payload}
+        onInput=${(event) => set({ ...fields, payload: event.target.value })} /></label><//>`;
+}
+
+function Message({ message, isHidden }) {
+  const [isOpen, open] = useState(false);
+  return html`<tr><td class="text"><span class=${`status ${COLORS[message.status]}`}>${message.topic}</span>
+        <span class="soft"> · ${message.status}</span></td>
+      <td><${Time} at=${message.sent_at} /></td>
+      <td class="right">${!isHidden && html`<button class="quiet" aria-expanded=${isOpen} onClick=${() => open(!isOpen)}>Show</button>`}</td></tr>
+    ${isOpen && html`<tr><td colspan="3" class="text"><pre tabindex="0">${pretty(message.payload)}</pre>
+      ${message.replied_at && html`<p class="soft">${message.status === "rejected" ? "Rejected" : "Reply"}</p><pre tabindex="0">${pretty(message.output)}</pre>`}</td></tr>`}`;
+}
+
+function Messages({ id, status, everyMs }) {
+  const [cursor, turn] = useState("");
+  const { data } = usePoll(`/v1/jobs/${id}/messages?${query({ status, limit: SHOWN, cursor })}`, everyMs, "leader");
+  return html`<table class="plain"><tbody>
+      ${data?.items.map((each) => html`<${Message} key=${each.id} message=${each} isHidden=${data.isHidden} />`)}</tbody></table>
+    ${(cursor || data?.next_cursor) && html`<div class="pages">
+      ${cursor && html`<button class="quiet" onClick=${() => turn("")}>First</button>`}
+      ${data?.next_cursor && html`<button class="quiet" onClick=${() => turn(data.next_cursor)}>More</button>`}</div>`}`;
+}
+
+/** Shows nothing for a job that has never used its mailbox. */
+export function Mailbox({ job }) {
+  const [isSending, send] = useState(false);
+  const everyMs = job.finished_at ? 0 : 2000;
+  const { data } = usePoll(`/v1/jobs/${job.id}/mailbox`, everyMs, "leader");
+  const isUsed = data && (data.unread || data.received || data.receiving.length || data.state.length);
+  if (!isUsed && !isSending) return null;
+  return html`${data.state.length > 0 && html`<section class="block"><header><h3>Published state</h3></header>
+      ${data.state.map((each) => html`<p key=${each.name}>${each.name} <span class="soft"><${Time} at=${each.published_at} /></span></p>
+        ${!data.isHidden && html`<pre tabindex="0">${pretty(each.payload)}</pre>`}`)}</section>`}
+    <section class="block steps mailbox"><header><h3>Mailbox</h3>
+        <span class="soft">${count(data.unread)} unread, ${count(data.received)} received${!data.is_open && !job.finished_at && ", closed"}</span>
+        ${data.is_open && html`<button class="quiet" onClick=${() => send(true)}>Send a message…</button>`}</header>
+      ${job.finished_at && data.unread > 0 && html`<p class="trouble">The job ended without receiving ${count(data.unread)} of its messages.${job.status === "failed" && " It gets them if you replay it."}</p>`}
+      ${data.unread > 0 && html`<${Messages} id=${job.id} status="unread" everyMs=${everyMs} />`}
+      ${data.received > 0 && html`<${Messages} id=${job.id} status="received" everyMs=${everyMs} />`}
+      ${isSending && html`<${Send} id=${job.id} topics=${data.receiving} close=${() => send(false)} />`}</section>`;
+}

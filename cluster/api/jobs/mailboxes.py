@@ -1,0 +1,414 @@
+"""The mailbox of a job: send messages to it, and read replies and published state."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from operator import attrgetter
+from typing import Annotated, Any, Literal
+
+from aiohttp import web
+from msgspec import Meta, Raw
+from msgspec.structs import astuple, replace
+
+from cluster.actors.proposals.under_way import Quota
+from cluster.actors.services import Services
+from cluster.actors.slices import Slices
+from cluster.api.access.principals import WHO
+from cluster.api.access.queues import apart, require_queue
+from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS
+from cluster.api.access.tenants import own
+from cluster.api.errors import ProblemError, refusal, require_level, require_rules
+from cluster.api.http.client_left import while_connected
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.intake import group_alone, payload_of
+from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.links import with_known_jobs
+from cluster.api.jobs.lookup import cursor_of, find_job, job_id_of, parse_job_id, place_in
+from cluster.api.jobs.notes import notes_of
+from cluster.api.jobs.placement import keys_of
+from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
+from cluster.api.jobs.unique_keys import give_to_tasks, holders
+from cluster.api.models import PageQuery, WaitQuery
+from cluster.api.render import time_field
+from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
+from cluster.machine import views
+from cluster.machine.base.shares import full_text
+from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
+from cluster.machine.jobs.keys.unique import find_request
+from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.levels import ISOLATION
+from cluster.machine.mailboxes import table as limits
+from cluster.machine.mailboxes.delivery import is_receive, state_signal
+from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.sending import recipient
+from cluster.machine.mailboxes.table import MAILBOX, Mailbox, Message, Published
+from cluster.machine.results import Rejected, Result, Submitted
+from quorate.wire import mailboxes as wire
+from quorate.wire.base import WAIT_SECONDS_MAX, Page
+from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.payload import ABSENT, NULL
+from quorate.wire.parsing.references import quoted
+
+routes = Routes("mailboxes", places={"name": wire.Name})
+
+PAGE_BYTES = 4 << 20
+TRIES = 5  # of a submit-or-send whose key passes from one job to the next meanwhile
+SENDING: dict[str, Any] = {
+    "need": SUBMIT_JOBS,
+    "answer": wire.SentMessage,
+    "status": 201,
+    "headers": (IDEMPOTENCY_KEY, KEY_TTL),
+    "patience_s": 330.0,
+    "problems": (
+        "unknown_job", "job_ended", "mailbox_closed", "mailbox_full", "feature_level",
+        "idempotency_mismatch",
+    ),
+}  # fmt: skip
+
+
+class SendQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`wait`: seconds to wait for the reply. It implies `expects_reply`."""
+
+    wait: Annotated[float, Meta(ge=0, le=WAIT_SECONDS_MAX)] = 0.0
+
+
+# -- sending ---------------------------------------------------------------------------------------
+
+
+@routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SENDING)
+async def send_to_job(call: Call[wire.MessageRequest, SendQuery]) -> web.Response:
+    """The function receives the message once, with `ctx.receive`."""
+    command, services = _command(call), call.services
+    result = _answered_before(services, command)
+    if result is None:
+        view = await find_job(services, parse_job_id(call.path("job_id")))
+        command = replace(command, job_id=view.id, queue=view.spec.queue)
+        result = await services.proposer.propose(command)
+    return await _answer(call, command, result)
+
+
+@routes.add(
+    "POST",
+    "/v1/messages",
+    "Send a message to the job that has a key, or submit that job with the message",
+    **SENDING,
+)
+async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
+    """Give either `task` and `unique_key`, or `job`."""
+    command, services, body = _command(call), call.services, call.body
+    result = _answered_before(services, command)
+    if result is None and body.job is not None:
+        if (body.task, body.unique_key, body.queue) != (None, None, None):
+            raise refuse("/job", "Give either `job`, or `task` and `unique_key`, but not both.")
+        command, result = await _submit_or_send(services, command, body.job)
+    elif result is None:
+        command = _to_live_job(services, command, body)
+        result = await services.proposer.propose(command)
+    return await _answer(call, command, result)
+
+
+def _command(call: Call[Any, SendQuery]) -> SendMessage:
+    """The command without its recipient. Raises ProblemError."""
+    services, body = call.services, call.body
+    require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
+    if KEY_NUMBER.name in call.request.headers:
+        text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the message without it."
+        raise ProblemError("validation", text)
+    payload = payload_of(body.payload, services.settings)
+    if len(payload) > wire.VALUE_BYTES_MAX:
+        text = (
+            f"The message has {len(payload):,} bytes, and {wire.VALUE_BYTES_MAX:,} are allowed. "
+            "Store the data elsewhere and send its address."
+        )
+        raise ProblemError("payload_too_large", text, pointer="/payload")
+    payload = NULL if payload == ABSENT else quoted(payload)
+    key = request_key(call.request, call.raw, services)
+    return SendMessage(0, "", body.topic, payload, body.expects_reply or call.query.wait > 0, *key)
+
+
+def _answered_before(services: Services, command: SendMessage) -> Result | None:
+    """A repeated request gets its first answer, even if the job has ended since."""
+    request = SubmitJobs([], command.request_key, command.fingerprint)
+    return find_request(services.raft.state, request) if command.request_key else None
+
+
+def _to_live_job(
+    services: Services, command: SendMessage, body: wire.AddressedMessageRequest
+) -> SendMessage:
+    if body.task is None or body.unique_key is None:
+        pointer = "/task" if body.task is None else "/unique_key"
+        raise refuse(pointer, "Name the recipient with `task` and `unique_key`, or with `job`.")
+    found = {
+        view.id: view.spec.queue
+        for job_id in holders(services, body.unique_key, body.task)
+        if job_id in services.raft.state.tables.jobs
+        and (view := views.job(services.raft.state, job_id)) is not None
+        and view.spec.name == body.task
+        and WHO.get().sees(view.spec.queue)
+        and (body.queue is None or view.spec.queue == own(body.queue))
+    }
+    if not found:
+        text = f"No live job of task {body.task!r} has this key, so the message was not stored."
+        raise ProblemError("unknown_job", text)
+    if len(found) > 1:
+        raise refuse("/queue", "Jobs in several queues have this key. Name the queue.")
+    ((job_id, queue),) = found.items()
+    return replace(command, job_id=job_id, queue=queue)
+
+
+async def _submit_or_send(
+    services: Services, command: SendMessage, job: JobRequest
+) -> tuple[SendMessage, Result]:
+    """The state machine decides whether the job is created. The look at the key here only keeps a
+    full queue from refusing a message for a job that exists."""
+    require_rules(job, "/job")
+    job = with_defaults(services, job)
+    group = await _group_of(services, job)
+    keys, notes = keys_of(job), notes_of(job)
+    for _ in range(TRIES):
+        state = services.raft.state
+        holder = recipient(state, group)
+        view = views.job(state, holder) if holder else None
+        quotas: Sequence[Quota] = ()
+        if holder:
+            queue = group.spec.queue if view is None else view.spec.queue
+            if not WHO.get().sees(queue):
+                raise refuse("/job/unique_key", "The job with this key has left your queues.")
+            sent = replace(command, job_id=holder, queue=queue)
+        else:
+            admit(services, wanted_by([group]))
+            quotas = quotas_of(services, 1, wanted_by([group]))
+            sent = replace(command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes)
+        async with services.under_way.booked(quotas):
+            result = await services.proposer.propose(sent)
+        now = recipient(services.raft.state, group)
+        if not isinstance(result, Rejected) or now == holder:
+            return replace(sent, job_id=now), result
+    raise ProblemError("overloaded", "Jobs with this key end faster than a message reaches them.")
+
+
+async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
+    """Raises ProblemError."""
+    if job.unique_key is None:
+        raise refuse("/job/unique_key", "The job needs a key, by which later messages find it.")
+    if job.on_conflict != "return":
+        text = "The job that has the key gets the message. Leave `on_conflict` out."
+        raise refuse("/job/on_conflict", text)
+    for field in ("schedule", "depends_on"):
+        if getattr(job, field):
+            raise refuse(f"/job/{field}", f"A job that a message starts cannot have `{field}`.")
+    try:
+        group = apart(group_alone(job, services.clock.now_ms(), services.settings))
+    except ProblemError as problem:
+        raise problem.under("/job") from None
+    require_queue(group.spec.queue)
+    if not job.unique_ttl_seconds:  # Only a TTL that was asked for keeps a second job away.
+        group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
+    await give_to_tasks(services, [group])
+    return await with_known_jobs(services, group, {})
+
+
+async def _answer(call: Call[Any, SendQuery], command: SendMessage, result: Result) -> web.Response:
+    services = call.services
+    if isinstance(result, Rejected):
+        raise _refusal(services, command, result)
+    assert isinstance(result, Submitted)
+    job_id, message_id = result.ids or (0, 0)
+    view = await _after_waiting(call, job_id, message_id)
+    if view is None:  # It was received, and the function has begun again since.
+        view = wire.MessageView(str(message_id), str(job_id), command.topic, "received")
+    headers = {"Location": f"/v1/jobs/{job_id}/messages/{message_id}"}
+    if result.replayed:
+        headers |= REPLAYED
+    return respond(wire.SentMessage(*astuple(view), is_new_job=result.count > 0), 201, headers)
+
+
+def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> ProblemError:
+    if rejected is Rejected.FINISHED:
+        text = f"Job {command.job_id} has ended, so the message was not stored."
+        if command.job_id in services.raft.state.tables.dead:
+            text += " It is a dead letter: retry or purge it, then send the message again."
+        return ProblemError("job_ended", text)
+    if rejected is Rejected.STALE_VERSION:
+        text = f"Job {command.job_id} has just moved to another tenant. Send the message again."
+        return ProblemError("conflict", text)
+    if rejected is Rejected.MAILBOX_FULL:
+        text = (
+            f"The mailbox of job {command.job_id} has reached its limit of {limits.UNREAD_MAX:,} "
+            f"unread messages or {limits.MAILBOX_BYTES_MAX:,} bytes. Nothing was stored. Let the "
+            "function catch up. Received messages take room until it raises BeginAgain."
+        )
+        return ProblemError("mailbox_full", text)
+    if rejected is Rejected.MAILBOXES_FULL:
+        advice = "Let functions end or begin again, or purge dead letters that have mailboxes."
+        text = full_text("bytes in mailboxes", limits.BYTES_MAX, limits.BYTES_SHARE, advice)
+        return ProblemError("mailbox_full", text)
+    return refusal(rejected, about=command)
+
+
+# -- reading ---------------------------------------------------------------------------------------
+
+
+def _box(services: Services, job_id: int) -> Mailbox:
+    """An empty one for a job that has none."""
+    found = services.raft.state.tables.mailboxes.by_job.get(job_id)
+    return found or Mailbox(job_id, "", "", {}, {}, {})
+
+
+def _is_live(services: Services, job_id: int) -> bool:
+    return job_id in services.raft.state.tables.jobs
+
+
+async def _job_id(call: Call[None, Any]) -> int:
+    """The job of the path. Raises unknown_job, also if the job is not for the asking key."""
+    return (await find_job(call.services, parse_job_id(call.path("job_id")))).id
+
+
+def _status(message: Message, *, is_live: bool) -> str:
+    if message.replied_ms:
+        return "rejected" if message.is_rejected else "replied"
+    if not message.received_ms:
+        return "unread" if is_live else "undelivered"
+    return "unanswered" if message.expects_reply and not is_live else "received"
+
+
+def _view(services: Services, job_id: int, message: Message) -> wire.MessageView:
+    return wire.MessageView(
+        str(message.id), str(job_id), message.topic,
+        _status(message, is_live=_is_live(services, job_id)), Raw(message.payload),
+        Raw(message.reply or NULL), message.expects_reply, time_field(message.sent_ms),
+        time_field(message.received_ms), time_field(message.replied_ms),
+    )  # fmt: skip
+
+
+async def _after_waiting(
+    call: Call[Any, Any], job_id: int, message_id: int
+) -> wire.MessageView | None:
+    """The message once it has a reply or its job has ended, at most `wait` seconds later."""
+    services = call.services
+    message = _box(services, job_id).find(message_id)
+    if call.query.wait and message and not message.replied_ms and _is_live(services, job_id):
+        async with while_connected(call.request):
+            await services.waiters.signalled((message_id, job_id), call.query.wait)
+        message = _box(services, job_id).find(message_id)
+    return None if message is None else _view(services, job_id, message)
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/messages/{message_id}",
+    "Show a message; with `wait`, once it has a reply or its job has ended",
+    need=CONTENTS,
+    patience_s=330.0,
+    problems=("unknown_message",),
+)
+async def get_message(call: Call[None, WaitQuery]) -> wire.MessageView:
+    job_id = await _job_id(call)
+    view = await _after_waiting(call, job_id, job_id_of(call.path("message_id")) or 0)
+    if view is None:
+        text = f"Job {job_id} has no such message, or the message is no longer kept."
+        raise ProblemError("unknown_message", text)
+    return view
+
+
+class MessagesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    """`status`: only the messages that the function has not received, or only the others."""
+
+    status: Literal["", "unread", "received"] = ""
+
+
+@routes.add(
+    "GET", "/v1/jobs/{job_id}/messages", "List the messages of a job, oldest first", need=READ_QUEUE
+)
+async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageView]:
+    box, status = _box(call.services, await _job_id(call)), call.query.status
+    messages = chain(
+        box.unread.values() if status != "received" else (),
+        box.received.values() if status != "unread" else (),
+    )
+    return _page(call, [(each, box.job_id) for each in _next_ones(call.query, messages)])
+
+
+@routes.add(
+    "GET",
+    "/v1/messages/undelivered",
+    "List the messages whose jobs ended without receiving them, oldest first",
+    need=READ_QUEUE,
+)
+async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView]:
+    services, who = call.services, WHO.get()
+    found, slices = list[tuple[Message, int]](), Slices(services.clock)
+    for box in [*services.raft.state.tables.mailboxes.by_job.values()]:
+        if box.unread and not _is_live(services, box.job_id) and who.sees(box.queue):
+            found += [(each, box.job_id) for each in _next_ones(call.query, box.unread.values())]
+        await slices.step()
+    return _page(call, heapq.nsmallest(call.query.limit + 1, found, key=lambda pair: pair[0].id))
+
+
+def _next_ones(query: PageQuery, messages: Iterable[Message]) -> list[Message]:
+    """One more than a page holds, by id."""
+    after = place_in(query.cursor, b"m", int) if query.cursor else 0
+    later = (each for each in messages if each.id > after)
+    return heapq.nsmallest(query.limit + 1, later, key=attrgetter("id"))
+
+
+def _page(call: Call[None, Any], found: list[tuple[Message, int]]) -> Page[wire.MessageView]:
+    items, size = list[wire.MessageView](), 0
+    for message, job_id in found[: call.query.limit]:
+        size += message.size
+        if items and size > PAGE_BYTES:
+            break
+        items.append(_view(call.services, job_id, message))
+    has_more = len(found) > len(items)
+    return Page(items, cursor_of(f"m{items[-1].id}".encode()) if has_more else None)
+
+
+def _state(published: Published, *, is_live: bool) -> wire.StateView:
+    return wire.StateView(
+        published.name, Raw(published.payload), time_field(published.at_ms), not is_live
+    )
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/mailbox",
+    "Show the mailbox of a job and the state that its function has published",
+    need=READ_QUEUE,
+)
+async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
+    services, job_id = call.services, await _job_id(call)
+    box, is_live = _box(services, job_id), _is_live(services, job_id)
+    function = services.raft.state.tables.functions.find(job_id)
+    waits = filter(is_receive, () if function is None else function.waits)
+    topics = sorted({name.removeprefix(MAILBOX) for wait in waits for name in wait.events})
+    state = [_state(each, is_live=is_live) for _, each in sorted(box.published.items())]
+    is_open = is_live and not box.is_closed
+    return wire.MailboxView(str(job_id), is_open, len(box.unread), len(box.received), topics, state)
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/state/{name}",
+    "Show a value that a function has published; with `wait`, once it exists or the job has ended",
+    need=CONTENTS,
+    patience_s=330.0,
+)
+async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
+    services, name, job_id = call.services, call.path("name"), await _job_id(call)
+    until_ms = services.clock.monotonic_ms() + call.query.wait * 1000
+    while True:
+        published, is_live = _box(services, job_id).published.get(name), _is_live(services, job_id)
+        if published is not None:
+            return _state(published, is_live=is_live)
+        seconds = (until_ms - services.clock.monotonic_ms()) / 1000
+        if not is_live or seconds <= 0:
+            return wire.StateView(name, is_final=not is_live)
+        async with while_connected(call.request):
+            if not await services.waiters.signalled((state_signal(job_id), job_id), seconds):
+                until_ms = 0
+        if call.is_gone():
+            until_ms = 0

@@ -1,0 +1,164 @@
+"""Delivers messages to the waits of functions, and records what functions do with a mailbox."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.shares import prefix_owner
+from cluster.machine.durable.records import (
+    HEARD,
+    Function,
+    GiveBack,
+    MailboxMove,
+    Publish,
+    Reply,
+    Wait,
+)
+from cluster.machine.durable.waking import end_wait
+from cluster.machine.mailboxes import table as limits
+from cluster.machine.mailboxes.table import MAILBOX, ROW_BYTES, Mailbox, Message, Published
+from cluster.machine.results import Rejected
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job
+
+
+def state_signal(job_id: int) -> int:
+    """The number in `Effects.others_ended` that tells readers of a change of this job's state."""
+    return -job_id
+
+
+def mailbox_of(state: State, job_id: int) -> Mailbox | None:
+    """The mailbox of a live job, if it has one. An undo may have brought the job back."""
+    table = state.tables.mailboxes
+    box = table.by_job.get(job_id)
+    if box is not None and box.expires_ms:
+        table.set_expiry(box, 0)
+    return box
+
+
+def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
+    """The mailbox of a live job, which is created if the job has none."""
+    box = mailbox_of(state, job_id)
+    if box is None:
+        box = Mailbox(job_id, queue, prefix_owner(queue), {}, {}, {})
+        state.tables.mailboxes.put(box)
+    return box
+
+
+def lack_of_room(
+    state: State, box: Mailbox | None, queue: str, size: int, factor: int = 1
+) -> Rejected | None:
+    """Why the mailbox cannot grow by this size. `factor` multiplies the limits."""
+    if box is not None and box.size + size > factor * limits.MAILBOX_BYTES_MAX:
+        return Rejected.MAILBOX_FULL
+    tenant, size = (prefix_owner(queue), size + ROW_BYTES) if box is None else (box.tenant, size)
+    limit, share = factor * limits.BYTES_MAX, factor * limits.BYTES_SHARE
+    usage = state.tables.mailboxes.live_bytes
+    if size > 0 and not usage.has_room(state, tenant, size, limit=limit, share=share):
+        return Rejected.MAILBOXES_FULL
+    return None
+
+
+def is_receive(wait: Wait) -> bool:
+    return bool(wait.events) and wait.events[0].startswith(MAILBOX)
+
+
+def deliver(state: State, job_id: int, effects: Effects) -> None:
+    """Gives each open receive of a live job the oldest unread message of its topics."""
+    row = state.tables.functions.find(job_id)
+    if row is not None:
+        for wait in row.waits:
+            if is_receive(wait) and (not wait.due_ms or state.now_ms < wait.due_ms):
+                receive(state, row, wait, effects)
+
+
+def receive(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+    """Ends the wait with the oldest unread message of its topics, if there is one."""
+    topics = {name.removeprefix(MAILBOX): name for name in wait.events}
+    if (message := take(state, row.job_id, topics)) is not None:
+        name = topics[message.topic]
+        end_wait(state, row, wait, HEARD, message.payload, effects, name, message.id)
+
+
+def take(state: State, job_id: int, topics: Container[str]) -> Message | None:
+    """Marks the oldest unread message of these topics as received."""
+    box = mailbox_of(state, job_id)
+    if box is None:
+        return None
+    message = next((each for each in box.unread.values() if each.topic in topics), None)
+    if message is not None:
+        del box.unread[message.id]
+        box.received[message.id] = replace(message, received_ms=max(state.now_ms, 1))
+    return message
+
+
+def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> Rejected | int:
+    """0 if the move is recorded. To repeat one of these moves does no harm."""
+    if state.level < ISOLATION:
+        return Rejected.UNDECODABLE
+    if isinstance(move, Reply):
+        return _reply(state, job, move, effects)
+    if isinstance(move, Publish):
+        return _publish(state, job, move, effects)
+    if isinstance(move, GiveBack):
+        state.tables.mailboxes.give_back(job.id, [move.message_id])
+    else:
+        open_mailbox(state, job.id, job.kind.spec.queue).is_closed = True
+    return 0
+
+
+def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | int:
+    box = mailbox_of(state, job.id)
+    old = None if box is None else box.received.get(move.message_id)
+    if box is None or old is None:
+        return 0  # Nobody can ask for this reply any more.
+    new = replace(old, reply=move.value, is_rejected=move.rejects, replied_ms=max(state.now_ms, 1))
+    if fault := lack_of_room(state, box, box.queue, new.size - old.size, limits.HEADROOM):
+        return fault
+    box.received[new.id] = new
+    state.tables.mailboxes.grow(box, new.size - old.size)
+    effects.others_ended.append(new.id)
+    return 0
+
+
+def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejected | int:
+    box, queue = mailbox_of(state, job.id), job.kind.spec.queue
+    new = Published(move.name, move.value, state.now_ms)
+    old = None if box is None else box.published.get(move.name)
+    if box is not None and old is None and len(box.published) >= limits.STATE_NAMES_MAX:
+        return Rejected.TOO_MANY_STATES
+    growth = new.size - (0 if old is None else old.size)
+    if fault := lack_of_room(state, box, queue, growth, limits.HEADROOM):
+        return fault
+    box = open_mailbox(state, job.id, queue)
+    box.published[new.name] = new
+    state.tables.mailboxes.grow(box, growth)
+    effects.others_ended.append(state_signal(job.id))
+    return 0
+
+
+def begin_again(state: State, job_id: int) -> None:
+    """The function has no records any more, so no retry can ask for its received messages. Unread
+    messages and the published state stay, and the mailbox is open again."""
+    box = mailbox_of(state, job_id)
+    if box is None:
+        return
+    box.is_closed = False
+    for message in [each for each in box.received.values() if not _is_awaited(state, each)]:
+        del box.received[message.id]
+        state.tables.mailboxes.grow(box, -message.size)
+
+
+def _is_awaited(state: State, message: Message) -> bool:
+    if not message.expects_reply:
+        return False
+    if message.replied_ms:
+        return state.now_ms < message.replied_ms + limits.REPLIED_KEPT_MS
+    return state.now_ms < message.received_ms + limits.UNANSWERED_KEPT_MS

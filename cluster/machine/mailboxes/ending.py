@@ -1,0 +1,51 @@
+"""Keeps the mailbox of a job that has ended for some days, within a limit."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.links.watchers import HEAR_AT_ONCE, Watcher, on_end
+from cluster.machine.mailboxes import table as limits
+from cluster.machine.mailboxes.table import PREFIX, WATCHER, Mailbox
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects, Finished
+    from cluster.machine.state import State
+
+HEAR_AT_ONCE.add(WATCHER)
+
+
+@on_end(WATCHER)
+def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    """A dead letter keeps its mailbox for a retry."""
+    if finished.job.state != lifecycle.FAILED:
+        retire(state, watcher.id)
+
+
+def retire(state: State, job_id: int) -> None:
+    """The job is over, and no dead letter."""
+    table = state.tables.mailboxes
+    box = table.by_job.get(job_id)
+    if box is None:
+        return
+    table.set_expiry(box, state.now_ms + limits.ENDED_KEPT_MS)
+    state.timers.expire_key(f"{PREFIX}{job_id}", box.expires_ms)
+    while table.ended_bytes.total > limits.ENDED_BYTES_MAX:
+        _forget(state, table.first_to_forget())
+
+
+def expire(state: State, job_id: str, due_ms: int, effects: Effects) -> None:
+    """Timer: the job of this mailbox may have ended long enough ago."""
+    box = state.tables.mailboxes.by_job.get(int(job_id))
+    if box is not None and 0 < box.expires_ms <= due_ms:
+        _forget(state, box)
+
+
+def _forget(state: State, box: Mailbox) -> None:
+    """An ended mailbox goes, unless an undo has brought its job back."""
+    tables = state.tables
+    if box.job_id in tables.jobs or box.job_id in tables.dead:
+        tables.mailboxes.set_expiry(box, 0)
+    else:
+        tables.mailboxes.drop(box)

@@ -1,0 +1,73 @@
+"""The command that sends a message, and the declaration of mailboxes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.noun import Noun
+from cluster.machine.durable.records import EventName, Text
+from cluster.machine.jobs.keys.table import KeySet
+from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.notes import NoteText
+from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes
+from cluster.machine.results import Rejected
+from cluster.plan import Id, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+
+class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
+    """Put a message into the mailbox of `job_id`, or of the only job of `groups`. That job is
+    created, with `keys` and `notes`, unless another job has its unique key. `queue` is the one for
+    which the payload was encrypted.
+
+    The result is `Submitted` with the ids of the job and of the message. Its `count` is 1 if the
+    job is new."""
+
+    job_id: Id
+    queue: str
+    topic: EventName
+    payload: Text
+    expects_reply: bool = False
+    request_key: str = ""
+    fingerprint: Id = 0
+    request_ttl_ms: Ms = 0
+    groups: Annotated[list[LinkedGroup], Meta(max_length=1)] = []
+    keys: KeySet | None = None
+    notes: NoteText = b""
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    table, tables = state.tables.mailboxes, state.tables
+    for box in [box for box in table.by_job.values() if box.tenant == tenant]:
+        if box.job_id not in tables.jobs:  # else the job was moved out of the tenant's queues
+            table.drop(box)
+        yield
+
+
+NOUN = Noun(
+    name="mailbox",
+    level=ISOLATION,
+    tables=(Mailboxes,),
+    commands=(SendMessage,),
+    reducers=("mailboxes.sending", "mailboxes.ending"),
+    forget=_forget,
+    refusals={
+        Rejected.MAILBOX_CLOSED: (
+            "mailbox_closed",
+            "The function has closed its mailbox, so the message was not stored.",
+        ),
+        Rejected.MAILBOX_FULL: ("mailbox_full", "The mailbox of this job is full."),
+        Rejected.TOO_MANY_STATES: (
+            "conflict",
+            f"A function may publish under {STATE_NAMES_MAX} names. Publish a dict under one name.",
+        ),
+        Rejected.MAILBOXES_FULL: ("mailbox_full", "The cluster has no room for more messages."),
+    },
+)

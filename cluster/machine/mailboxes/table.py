@@ -1,0 +1,215 @@
+"""The table of mailboxes. Payloads are JSON text, or envelopes of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+from sortedcontainers import SortedList
+
+from cluster.machine.base.records import lists_by_weight
+from cluster.machine.base.shares import Usage
+from cluster.machine.durable.records import COMPLETED, Record
+from cluster.machine.jobs.links.watchers import Watched, Watcher
+
+if TYPE_CHECKING:
+    from cluster.machine.time.shift import Shift
+
+MAILBOX = "\x1e"  # before a topic among the events of a wait; no name of an event has it
+WATCHER = "mailboxes"
+PREFIX = "m:"  # of mailboxes among the keys that expire
+ROW_BYTES = 300  # of a mailbox, a message or a published value, beside its texts
+
+BYTES_MAX = 256 << 20  # of the mailboxes of all live jobs and dead letters
+BYTES_SHARE = 4 << 20  # that a tenant can use however much the others hold
+MAILBOX_BYTES_MAX = 32 << 20
+# Replies and state may use this multiple of each limit, so that senders who have filled a mailbox
+# cannot keep its function from working through it.
+HEADROOM = 2
+UNREAD_MAX = 10_000  # of one mailbox
+STATE_NAMES_MAX = 100  # of one mailbox
+ENDED_BYTES_MAX = 64 << 20  # of the mailboxes of jobs that are over
+ENDED_KEPT_MS = 3 * 86_400_000
+# When a function begins again, it keeps the received messages whose senders may still ask for them.
+REPLIED_KEPT_MS, UNANSWERED_KEPT_MS = 600_000, 86_400_000
+
+
+class Message(Struct, array_like=True, frozen=True, gc=False):
+    """`id` is one that no job has, and grows with each message. If the message `is_rejected`, its
+    `reply` is the reason."""
+
+    id: int
+    topic: str
+    payload: bytes
+    expects_reply: bool
+    sent_ms: int
+    received_ms: int = 0
+    replied_ms: int = 0
+    reply: bytes = b""
+    is_rejected: bool = False
+
+    @property
+    def size(self) -> int:
+        return len(self.topic) + len(self.payload) + len(self.reply) + ROW_BYTES
+
+
+class Published(Struct, array_like=True, frozen=True, gc=False):
+    """A part of the state that a function shows."""
+
+    name: str
+    payload: bytes
+    at_ms: int
+
+    @property
+    def size(self) -> int:
+        return len(self.name) + len(self.payload) + ROW_BYTES
+
+
+class Mailbox(Struct, array_like=True, gc=False):
+    """`queue` is the one that the job had when it got the mailbox, and `tenant` the owner of that
+    queue. `is_closed`: the function takes no more messages. `expires_ms` is 0 until the job is
+    over and no dead letter. An undo can bring such a job back; see `delivery.mailbox_of`.
+
+    Invariant: `unread` is ordered by id."""
+
+    job_id: int
+    queue: str
+    tenant: str
+    unread: dict[int, Message]
+    received: dict[int, Message]
+    published: dict[str, Published]
+    is_closed: bool = False
+    expires_ms: int = 0
+    size: int = ROW_BYTES
+
+    def find(self, message_id: int) -> Message | None:
+        return self.unread.get(message_id) or self.received.get(message_id)
+
+
+class Mailboxes:
+    """A job has a row from its first message, or from the first use by its function."""
+
+    section = "mailboxes"
+    record = list[Mailbox]
+
+    def __init__(self, watched: Watched) -> None:
+        self.by_job: dict[int, Mailbox] = {}
+        self.live_bytes, self.ended_bytes = Usage(), Usage()
+        # By tenant, the ended mailboxes in the order in which they give way.
+        self._ended: dict[str, SortedList] = {}
+        self._watched = watched
+
+    def __len__(self) -> int:
+        return len(self.by_job)
+
+    def records(self) -> Iterator[list[Mailbox]]:
+        return lists_by_weight(self.by_job.values(), _weight)
+
+    def load(self, record: list[Mailbox]) -> None:
+        for box in record:
+            self.put(box)
+
+    def expiries(self) -> Iterator[tuple[str, int]]:
+        ended = (box for box in self.by_job.values() if box.expires_ms)
+        return ((f"{PREFIX}{box.job_id}", box.expires_ms) for box in ended)
+
+    def put(self, box: Mailbox) -> None:
+        """Adds a mailbox that is not in the table."""
+        self.by_job[box.job_id] = box
+        if box.expires_ms:
+            self.ended_bytes.add(box.tenant, box.size)
+            self._ended.setdefault(box.tenant, SortedList()).add(_rank(box))
+        else:
+            self.live_bytes.add(box.tenant, box.size)
+            self._watched.add(box.job_id, Watcher(WATCHER, box.job_id))
+
+    def drop(self, box: Mailbox) -> None:
+        del self.by_job[box.job_id]
+        if box.expires_ms:
+            self.ended_bytes.add(box.tenant, -box.size)
+            self._ended[box.tenant].remove(_rank(box))
+            if not self._ended[box.tenant]:
+                del self._ended[box.tenant]
+        else:
+            self.live_bytes.add(box.tenant, -box.size)
+            self._watched.drop(box.job_id, Watcher(WATCHER, box.job_id))
+
+    def set_expiry(self, box: Mailbox, expires_ms: int) -> None:
+        """0 makes it the mailbox of a live job again."""
+        self.drop(box)
+        box.expires_ms = expires_ms
+        self.put(box)
+
+    def grow(self, box: Mailbox, size: int) -> None:
+        """Invariant: only the mailboxes of live jobs change their contents."""
+        box.size += size
+        self.live_bytes.add(box.tenant, size)
+
+    def first_to_forget(self) -> Mailbox:
+        """The oldest ended mailbox of the tenant that has the most. Mailboxes with unread messages
+        come last."""
+        *_, job_id = self._ended[self.ended_bytes.largest()][0]
+        return self.by_job[job_id]
+
+    def rewind(self, job_id: int, records: Sequence[Record], kept: Sequence[bool]) -> None:
+        """The function runs again with only the `kept` records."""
+        if (box := self.by_job.get(job_id)) is None:
+            return
+        gone = [each for each, is_kept in zip(records, kept, strict=True) if not is_kept]
+        self.give_back(job_id, [each.heard for each in gone if each.event.startswith(MAILBOX)])
+        if any(each.kind == COMPLETED for each in gone):
+            box.is_closed = False  # The step that closed it may be among them.
+
+    def give_back(self, job_id: int, message_ids: Sequence[int]) -> None:
+        """The function has forgotten that it received these messages, so they are unread again."""
+        box = self.by_job.get(job_id)
+        if box is None or not message_ids:
+            return
+        if box.expires_ms:
+            self.set_expiry(box, 0)
+        for message_id in message_ids:
+            if (old := box.received.pop(message_id, None)) is not None:
+                new = Message(old.id, old.topic, old.payload, old.expects_reply, old.sent_ms)
+                box.unread[message_id] = new
+                self.grow(box, new.size - old.size)
+        box.unread = dict(sorted(box.unread.items()))
+
+    def set_back(self, shift: Shift) -> None:
+        for box in [*self.by_job.values()]:
+            for messages in (box.unread, box.received):
+                messages.update({key: _set_back(each, shift) for key, each in messages.items()})
+            for name, each in box.published.items():
+                box.published[name] = replace(each, at_ms=shift.past(each.at_ms))
+            if box.expires_ms:
+                self.set_expiry(box, shift.due(box.expires_ms, box.expires_ms - ENDED_KEPT_MS))
+
+    def check(self) -> None:
+        live, ended = Usage(), Usage()
+        for job_id, box in self.by_job.items():
+            parts = [box.unread, box.received, box.published]
+            size = ROW_BYTES + sum([each.size for part in parts for each in part.values()])  # type: ignore[attr-defined]
+            assert box.size == size, f"mailbox {job_id} has another size"
+            assert [*box.unread] == sorted(box.unread), f"mailbox {job_id} is out of order"
+            assert box.unread.keys().isdisjoint(box.received), "a message is there twice"
+            (ended if box.expires_ms else live).add(box.tenant, size)
+        assert live.by_owner == self.live_bytes.by_owner, "bytes of live mailboxes"
+        assert ended.by_owner == self.ended_bytes.by_owner, "bytes of ended mailboxes"
+
+
+def _rank(box: Mailbox) -> tuple[bool, int, int]:
+    return bool(box.unread), box.expires_ms, box.job_id
+
+
+def _weight(boxes: Sequence[Mailbox]) -> int:
+    return sum([box.size for box in boxes])
+
+
+def _set_back(message: Message, shift: Shift) -> Message:
+    return replace(
+        message,
+        sent_ms=shift.past(message.sent_ms),
+        received_ms=message.received_ms and shift.past(message.received_ms),
+        replied_ms=message.replied_ms and shift.past(message.replied_ms),
+    )

@@ -1,0 +1,121 @@
+"""`quorate messages ...`: the mailboxes of jobs."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from typing import TYPE_CHECKING, Any
+
+from ..errors import NotFound
+from .answers import Shown, ask, done, rows
+from .options import Commands, UsageError, json_value, leaf, option, with_client
+
+if TYPE_CHECKING:
+    from ..client import Client
+    from ..resources.messages import Address, Recipient
+
+COLUMNS = ("id", "job_id", "topic", "status", "payload", "output", "sent_at")
+STATE_COLUMNS = ("name", "payload", "published_at")
+SCOPE = "messages"
+
+
+def add(verbs: Commands) -> None:
+    """Declares the verbs."""
+    send = leaf(verbs, "send", run_send, "send a message to a job")
+    request = leaf(verbs, "request", run_request, "send a message and print the function's reply")
+    for parser in (send, request):
+        _add_address(parser)
+        option(parser, "--payload", scope=SCOPE, help="the message as JSON, or - to read it")
+        option(parser, "--topic", scope=SCOPE, help="the topic that the function receives")
+        option(
+            parser, "--submit", scope=SCOPE, nargs="?", const="", metavar="JSON",
+            help="submit the job, with this payload, unless a job has the key",
+        )  # fmt: skip
+        option(parser, "--idempotency-key", scope=SCOPE, help="calls with one key send one message")
+    option(request, "--timeout", scope=SCOPE, help="how long to wait for the reply (no limit)")
+    listing = ask(verbs, "list", run_list, "list the messages of a job, with their replies")
+    _add_address(listing)
+    option(listing, "--unread", scope=SCOPE, action="store_true", help="only those not received")
+    ask(verbs, "undelivered", run_undelivered, "list messages whose jobs ended before reading them")
+    state = ask(verbs, "state", run_state, "show the state that a function has published")
+    _add_address(state)
+    option(state, "--name", scope=SCOPE, help="print only this value")
+    option(state, "--wait", scope=SCOPE, help="with --name: how long to wait for a first value")
+
+
+def _add_address(parser: ArgumentParser) -> None:
+    parser.add_argument("job", help="the id of the job, or with --unique-key the name of its task")
+    option(parser, "--unique-key", scope=SCOPE, help="the key that the job was submitted with")
+    option(parser, "--queue", scope=SCOPE, help="with --unique-key: the queue of the job")
+
+
+def _address(args: Namespace) -> Address:
+    from ..resources.messages import ByKey
+
+    if args.unique_key is not None:
+        return ByKey(args.job, args.unique_key, args.queue)
+    if args.queue is not None or not args.job.isdecimal():
+        raise UsageError("Give the id of a job, or the name of a task and --unique-key.")
+    return str(args.job)
+
+
+def _recipient(args: Namespace) -> Recipient:
+    import msgspec
+
+    from ..requests import job_request
+
+    if args.submit is None:
+        return _address(args)
+    if args.unique_key is None:
+        raise UsageError("--submit needs the name of a task and --unique-key.")
+    payload = json_value(args.submit) if args.submit else msgspec.UNSET
+    return job_request(args.job, payload, {"key": args.unique_key, "queue": args.queue})
+
+
+def _message(args: Namespace) -> dict[str, Any]:
+    payload = None if args.payload is None else json_value(args.payload)
+    topic = {} if args.topic is None else {"topic": args.topic}
+    return {"payload": payload, "idempotency_key": args.idempotency_key, **topic}
+
+
+def _value(value: Any) -> Shown:
+    """The same JSON with and without --json."""
+    import msgspec
+
+    return done(msgspec.json.encode(value).decode(), value)
+
+
+def run_send(args: Namespace) -> None:
+    """quorate messages send"""
+    to, message = _recipient(args), _message(args)
+    sent = with_client(args, lambda client: client.messages.send(to, **message))
+    job = f"the new job {sent.job_id}" if sent.is_new_job else f"job {sent.job_id}"
+    done(f"message {sent.id} is in the mailbox of {job}", sent)(args)
+
+
+def run_request(args: Namespace) -> None:
+    """quorate messages request"""
+    to, message = _recipient(args), {**_message(args), "timeout": args.timeout}
+    _value(with_client(args, lambda client: client.messages.request(to, **message)))(args)
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """quorate messages list"""
+    found = client.messages.iterate(_address(args), status="unread" if args.unread else None)
+    return rows([view async for view in found], COLUMNS)
+
+
+async def run_undelivered(client: Client, args: Namespace) -> Shown:
+    """quorate messages undelivered"""
+    return rows([view async for view in client.messages.undelivered()], COLUMNS)
+
+
+async def run_state(client: Client, args: Namespace) -> Shown:
+    """quorate messages state"""
+    if args.name is None:
+        if args.wait is not None:
+            raise UsageError("--wait needs --name.")
+        return rows((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
+    view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
+    if view.published_at is None:
+        raise NotFound(f"The function has not published {args.name!r}.")
+    return _value(view.payload)

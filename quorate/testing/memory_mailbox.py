@@ -1,0 +1,86 @@
+"""The mailbox of a job in a test without a cluster."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+from msgspec import Raw
+
+from .. import payloads
+from ..durable.store import Said
+from ..wire.durable import MoveAnswer
+from ..wire.mailboxes import DEFAULT_TOPIC
+
+MOVES = ("reply", "reject", "give_back", "publish", "close_mailbox")
+
+
+class Taken(NamedTuple):
+    """A message for a receive."""
+
+    id: str
+    topic: str
+    payload: Raw
+
+
+class Mailbox(Protocol):
+    """What a `MemoryStore` needs of a mailbox."""
+
+    def take(self, topics: Collection[str]) -> Taken | None:
+        """Marks the oldest unread message of these topics as received."""
+
+    def apply(self, said: Said) -> MoveAnswer:
+        """One of `MOVES`."""
+
+
+class MemoryMailbox:
+    """`replies` and `rejections` are by the id that `send` has returned: "1", "2" and so on.
+    `state` has the latest published values. All values are as they come out of JSON."""
+
+    def __init__(self) -> None:
+        self.replies: dict[str, Any] = {}
+        self.rejections: dict[str, str] = {}
+        self.state: dict[str, Any] = {}
+        self.is_closed = False
+        self._messages: list[Taken] = []
+        self._received: set[str] = set()
+
+    def send(self, payload: Any = None, *, topic: str = DEFAULT_TOPIC) -> str:
+        """Adds a message before the task runs, and returns its id."""
+        message = Taken(str(len(self._messages) + 1), topic, Raw(payloads.encode(payload)))
+        self._messages.append(message)
+        return message.id
+
+    @property
+    def unread(self) -> list[Any]:
+        """The payloads of the messages that the function has not received."""
+        left = [each for each in self._messages if each.id not in self._received]
+        return [msgspec.json.decode(each.payload) for each in left]
+
+    def copy(self) -> MemoryMailbox:
+        made = MemoryMailbox()
+        vars(made).update({name: copy.copy(value) for name, value in vars(self).items()})
+        return made
+
+    def take(self, topics: Collection[str]) -> Taken | None:
+        for message in self._messages:
+            if message.topic in topics and message.id not in self._received:
+                self._received.add(message.id)
+                return message
+        return None
+
+    def apply(self, said: Said) -> MoveAnswer:
+        value = msgspec.json.decode(said.value) if isinstance(said.value, Raw) else None
+        if said.kind == "publish":
+            self.state[said.events[0]] = value
+        elif said.kind == "close_mailbox":
+            self.is_closed = True
+        elif said.kind == "give_back":
+            self._received.discard(str(said.wait))
+        elif said.kind == "reply":
+            self.replies[str(said.wait)] = value
+        else:
+            self.rejections[str(said.wait)] = str(value)
+        return MoveAnswer()

@@ -1,0 +1,86 @@
+"""The mailbox of a job: messages, replies and published state."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from .base import Answer, JsonValue, Request, Time, choice
+from .jobs import JobRequest, UniqueKey
+from .parsing.job_fields import Label
+
+DEFAULT_TOPIC = "default"
+VALUE_BYTES_MAX = 256 << 10  # of a message, a reply or a published value, as JSON
+TOPICS_MAX = 20  # that one receive is for
+NAME_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9_.:-]{0,99}$"
+NAME_RULE = "1 to 100 letters, digits and _ . : -, beginning with a letter, a digit or _"
+
+Name = Annotated[str, Meta(pattern=NAME_PATTERN, description=f"{NAME_RULE}.")]
+STATUSES = ("unread", "received", "replied", "rejected", "undelivered", "unanswered")
+
+
+class MessageRequest(Request):
+    """A message for one job. Its function receives the messages of a `topic` in the order in which
+    they were accepted. With `expects_reply` the reply can still be read after the function has
+    begun again."""
+
+    payload: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
+    topic: Name = DEFAULT_TOPIC
+    expects_reply: bool = False
+
+
+class AddressedMessageRequest(MessageRequest):
+    """A message for the live job of `task` that has `unique_key`. `queue` chooses among jobs with
+    the same key in several queues. Or a message for `job`, which is submitted in the same atomic
+    step unless a job has its `unique_key` already."""
+
+    task: Label | None = None
+    unique_key: UniqueKey | None = None
+    queue: Label | None = None
+    job: JobRequest | None = None
+
+
+class MessageView(Answer):
+    """`status` is `unread`, then `received`, then `replied` or `rejected`. If the job has ended
+    first, an unread message is `undelivered`, and a received one that expects a reply is
+    `unanswered`. `output` is the reply, or the reason of a rejection."""
+
+    id: str
+    job_id: str = ""
+    topic: str = DEFAULT_TOPIC
+    status: Annotated[str, choice(*STATUSES)] = "unread"
+    payload: JsonValue = None
+    output: JsonValue = None
+    expects_reply: bool = False
+    sent_at: Time | None = None
+    received_at: Time | None = None
+    replied_at: Time | None = None
+
+
+class SentMessage(MessageView):
+    """`is_new_job`: the request has submitted the job."""
+
+    is_new_job: bool = False
+
+
+class StateView(Answer):
+    """A value that a function has published. `published_at` is null if it has not yet; then
+    `is_final` says that it never will, because the job has ended."""
+
+    name: str
+    payload: JsonValue = None
+    published_at: Time | None = None
+    is_final: bool = False
+
+
+class MailboxView(Answer):
+    """`is_open`: the job lives and takes messages. `receiving`: the topics that its function is
+    waiting for. `state`: all that it has published."""
+
+    job_id: str
+    is_open: bool = False
+    unread: int = 0
+    received: int = 0
+    receiving: list[str] = []
+    state: list[StateView] = []
