@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -372,3 +376,17 @@ def test_the_blocking_client_under_eager() -> None:
         assert (handle.request(2), handle.state("count")) == (-2, 2)
         handle.send(0)
         assert handle.result() == [1, 2]
+
+
+async def test_the_examples_of_the_manual() -> None:
+    page = (Path(__file__).parents[3] / "docs/use/mailboxes.md").read_text(encoding="utf-8")
+    files = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.DOTALL))
+    module = sys.modules["accounts"] = ModuleType("accounts")
+    try:
+        for name in ("accounts", "test_accounts"):
+            exec(compile(files[name], name, "exec", dont_inherit=True), vars(module))
+        await module.test_a_deposit_is_answered()
+        with eager(module.app):
+            assert [await module.deposit(user, 5) for user in ("ann", "bob", "ann")] == [5, 5, 10]
+    finally:
+        del sys.modules["accounts"]

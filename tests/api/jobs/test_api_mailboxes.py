@@ -1,0 +1,121 @@
+"""Mailboxes over HTTP: limits, tenants, encryption and repeated requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from api_fakes import serving
+from tenants_rig import Tenants
+
+from cluster.machine import invariants
+from cluster.machine.mailboxes import table
+from cluster.machine.snapshot import dump
+
+SECRET = "their-own-business"
+JOB = {"name": "t", "queue": "mail", "unique_key": "ann"}
+
+
+@pytest.fixture
+async def tenants(tmp_path: Path) -> AsyncIterator[Tenants]:
+    async with serving(tmp_path, encryption_key=f"red={'ab' * 32}") as api:
+        found = Tenants(api)
+        await found.open()
+        yield found
+        invariants.check(api.node.raft.state)
+
+
+async def moves(tenants: Tenants, job_id: str, *said: dict[str, Any], first: int = 1) -> list[str]:
+    """The codes of these moves of the job's first attempt."""
+    who = {"job_id": job_id, "attempt": 1}
+    numbered = [{**who, "number": n, **move} for n, move in enumerate(said, first)]
+    answer = await tenants("red", "POST", "/v1/steps", {"moves": numbered})
+    return [move.get("code", "") for move in answer.json["moves"]]
+
+
+async def running(tenants: Tenants, payload: Any = None) -> tuple[str, str]:
+    """The ids of a running job and of the message that it has received."""
+    sent = (await tenants("red", "POST", "/v1/messages", {"job": JOB, "payload": payload})).json
+    await (await tenants.api.worker(slots=1, queues=("red.mail",))).take()
+    receive = {"kind": "receive", "name": "r", "wait": 1, "events": ["default"]}
+    assert await moves(tenants, sent["job_id"], receive) == [""]
+    return sent["job_id"], sent["id"]
+
+
+async def test_contents_are_encrypted_and_stay_with_their_tenant(tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})
+    job_id, message_id = await running(tenants, SECRET)
+    reply = {"kind": "reply", "wait": int(message_id), "value": SECRET}
+    publish = {"kind": "publish", "events": ["s"], "value": SECRET}
+    assert await moves(tenants, job_id, reply, publish, first=2) == ["", ""]
+    assert SECRET.encode() not in b"".join(dump(tenants.api.node.raft.state))
+    tenants.keys["viewer"] = await tenants.key("red", role="viewer")
+    for part in ("mailbox", "messages", f"messages/{message_id}", "state/s"):
+        path = f"/v1/jobs/{job_id}/{part}"
+        assert SECRET in str(await tenants.get("red", path))
+        assert SECRET not in str((await tenants("viewer", "GET", path)).json)
+        assert (await tenants("blue", "GET", path)).code == "unknown_job"
+    assert (await tenants("blue", "POST", f"/v1/jobs/{job_id}/messages", {})).code == "unknown_job"
+    by_key = {"task": "t", "unique_key": "ann"}
+    assert (await tenants("blue", "POST", "/v1/messages", by_key)).code == "unknown_job"
+    assert (await tenants("blue", "POST", "/v1/messages", {"job": JOB})).json["is_new_job"]
+
+
+async def test_a_send_waits_for_the_end_and_the_message_stays_visible(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    sending = asyncio.create_task(tenants("red", "POST", f"/v1/jobs/{job_id}/messages?wait=60", {}))
+    while not (await tenants.get("red", f"/v1/jobs/{job_id}/mailbox"))["unread"]:
+        pass  # Each answer takes a moment.
+    await tenants("red", "POST", f"/v1/jobs/{job_id}/cancel", {})
+    assert (await sending).json["status"] == "undelivered"
+    assert len((await tenants.get("red", "/v1/messages/undelivered"))["items"]) == 1
+    assert (await tenants.get("blue", "/v1/messages/undelivered"))["items"] == []
+
+
+async def test_a_full_mailbox_refuses_senders_but_takes_replies(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job_id, message_id = await running(tenants, "x" * 500)
+    monkeypatch.setattr(table, "MAILBOX_BYTES_MAX", 1_200)
+    path = f"/v1/jobs/{job_id}/messages"
+    assert (await tenants("red", "POST", path, {})).code == "mailbox_full"
+    reply = {"kind": "reply", "wait": int(message_id), "value": "y" * 500}
+    assert await moves(tenants, job_id, reply, {"kind": "again"}, first=2) == ["", ""]
+    assert (await tenants("red", "POST", path, {})).json["status"] == "unread"
+    monkeypatch.setattr(table, "UNREAD_MAX", 1)
+    assert (await tenants("red", "POST", path, {})).code == "mailbox_full"
+
+
+async def test_a_refused_message_submits_no_job(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for job in ({"name": "t"}, {**JOB, "on_conflict": "replace"}, {**JOB, "depends_on": ["1"]}):
+        assert (await tenants("red", "POST", "/v1/messages", {"job": job})).code == "validation"
+    wrong = {"job": JOB, "topic": "a b"}
+    assert (await tenants("red", "POST", "/v1/messages", wrong)).code == "validation"
+    monkeypatch.setattr(table, "BYTES_MAX", 0)
+    monkeypatch.setattr(table, "BYTES_SHARE", 0)
+    assert (await tenants("red", "POST", "/v1/messages", {"job": JOB})).code == "mailbox_full"
+    assert not tenants.api.node.raft.state.tables.jobs
+
+
+async def test_a_full_queue_takes_messages_for_the_jobs_that_it_has(tenants: Tenants) -> None:
+    await tenants("red", "PATCH", "/v1/queues/mail", {"jobs_max": 1})
+    sent = [await tenants("red", "POST", "/v1/messages", {"job": JOB}) for _ in range(2)]
+    assert [each.json["is_new_job"] for each in sent] == [True, False]
+    other = {"job": {**JOB, "unique_key": "bob"}}
+    assert (await tenants("red", "POST", "/v1/messages", other)).code == "queue_full"
+
+
+async def test_ended_mailboxes_give_way_within_their_tenant(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "ENDED_BYTES_MAX", 2_000)
+    for who in ("blue", *["red"] * 5):
+        job_id = (await tenants(who, "POST", "/v1/messages", {"job": JOB})).json["job_id"]
+        await tenants(who, "POST", f"/v1/jobs/{job_id}/cancel", {})
+    boxes = tenants.api.node.raft.state.tables.mailboxes.by_job.values()
+    assert [box.tenant for box in boxes] == ["blue", "red", "red"]
