@@ -18,8 +18,8 @@ from cluster.machine.durable.records import (
     Function,
     Record,
 )
-from cluster.machine.results import Rejected
 from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

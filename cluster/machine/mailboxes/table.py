@@ -153,6 +153,17 @@ class Mailboxes:
         *_, job_id = self._ended[self.ended_bytes.largest()][0]
         return self.by_job[job_id]
 
+    def bring_back(self, job_id: int, records: Sequence[Record]) -> None:
+        """An undo has brought the job back with these records. If it has undone a retry from a
+        step, the messages that the retry made unread are received again."""
+        if (box := self.by_job.get(job_id)) is None:
+            return
+        self.set_expiry(box, 0)
+        for record in records:
+            if record.event.startswith(MAILBOX) and record.heard in box.unread:
+                message = box.unread.pop(record.heard)
+                box.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
+
     def rewind(self, job_id: int, records: Sequence[Record], kept: Sequence[bool]) -> None:
         """The function runs again with only the `kept` records."""
         if (box := self.by_job.get(job_id)) is None:

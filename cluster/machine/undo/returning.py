@@ -272,7 +272,9 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
         tables.spending[job_id] = spent
     if (checkpoint := beside.checkpoints.get(job_id)) is not None:
         tables.checkpoints.put(state, checkpoint)
-    if (function := beside.functions.get(job_id)) is not None:
+    function = beside.functions.get(job_id)
+    tables.mailboxes.bring_back(job_id, () if function is None else function.records)
+    if function is not None:
         function.waits = ()  # the next attempt opens them anew
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])

@@ -75,6 +75,19 @@ async def test_a_send_waits_for_the_end_and_the_message_stays_visible(tenants: T
     assert (await tenants.get("blue", "/v1/messages/undelivered"))["items"] == []
 
 
+async def test_the_undo_of_a_retry_from_a_step_delivers_nothing_twice(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    path, failure = f"/v1/jobs/{job_id}", {"attempt": 1, "error": "e", "retryable": False}
+    await tenants("red", "PUT", f"{path}/fail", failure)
+    undoable = {"X-Quorate-Undo": "true"}
+    body, key = {"from_step": "r"}, {"Authorization": f"Bearer {tenants.keys['red']}"}
+    retried = await tenants.api.call("POST", f"{path}/retry", body, key | undoable)
+    assert (await tenants.get("red", f"{path}/mailbox"))["unread"] == 1
+    await tenants("red", "POST", f"/v1/undo/{retried.headers['X-Quorate-Undo']}", {})
+    assert (await tenants.get("red", path))["status"] == "failed"
+    assert (await tenants.get("red", f"{path}/mailbox"))["unread"] == 0
+
+
 async def test_a_full_mailbox_refuses_senders_but_takes_replies(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
