@@ -79,9 +79,8 @@ async def test_the_undo_of_a_retry_from_a_step_delivers_nothing_twice(tenants: T
     job_id, _ = await running(tenants)
     path, failure = f"/v1/jobs/{job_id}", {"attempt": 1, "error": "e", "retryable": False}
     await tenants("red", "PUT", f"{path}/fail", failure)
-    undoable = {"X-Quorate-Undo": "true"}
-    body, key = {"from_step": "r"}, {"Authorization": f"Bearer {tenants.keys['red']}"}
-    retried = await tenants.api.call("POST", f"{path}/retry", body, key | undoable)
+    undoable = {"X-Quorate-Undo": "0"}
+    retried = await tenants("red", "POST", f"{path}/retry", {"from_step": "r"}, **undoable)
     assert (await tenants.get("red", f"{path}/mailbox"))["unread"] == 1
     await tenants("red", "POST", f"/v1/undo/{retried.headers['X-Quorate-Undo']}", {})
     assert (await tenants.get("red", path))["status"] == "failed"
