@@ -29,15 +29,16 @@ KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER)
 
 
 class Decision(msgspec.Struct, omit_defaults=True):
-    """`of` is the name of the call. `timer` is the position of the expired timer among those of the
-    call's task, from the innermost, and `outer_timer` among those of the tasks that await that
-    task. `source` is the name of the wait whose event was taken over.
-    `after` is the number of the last result that the code had received."""
+    """`of` is the name of the call. `timers` are the positions of the expired timers among those of
+    the call's task, from the innermost, and `outer_timers` among those of the tasks that await that
+    task. `is_late`: the call had just ended. `source` is the name of the wait whose event was taken
+    over. `after` is the number of the last result that the code had received."""
 
     kind: str
     of: Any
-    timer: int | None = None
-    outer_timer: int | None = None
+    timers: list[int] = []
+    outer_timers: list[int] = []
+    is_late: bool = False
     source: Any = None
     after: int = 0
     number: int = 0

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context as Variables
 from contextvars import ContextVar
 from datetime import datetime
+from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -99,6 +100,7 @@ class Function:
         self._has_clean_up = False
         self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
         self._cancelling: asyncio.Task[None] | None = None  # While a cancellation spreads.
+        self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
         self._counts = Counter[bytes]()  # of `now`, `uuid` and `random` without a name
@@ -193,7 +195,7 @@ class Function:
         if not self._knows_past:
             await self.read_past()
         while decisions := self._past.decisions.get(call.key):
-            await self._repeat(call, decisions.popleft())
+            await self._repeat(call, decisions)
         if (lingering := self._lingering.get(call.key)) is not None:
             await asyncio.wait((lingering,))  # A step never runs beside itself.
 
@@ -250,15 +252,15 @@ class Function:
             )
         return found
 
-    async def _turn(self, call: _Call, place: float) -> None:
-        """Returns when the replay has reached this place."""
+    def _ask_turn(self, call: _Call, place: float) -> asyncio.Future[None]:
+        """Done when the replay has reached this place. The timers around the call stand still."""
         if call.task is not None:
             asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
-        await self._recall.turn(place)
+        return self._recall.turn(place)
 
     async def _replay(self, call: _Call, place: float) -> None:
         """Returns when the code is to receive the saved result of this call."""
-        await self._turn(call, place)
+        await self._ask_turn(call, place)
         past = self._past
         if self._is_cancel_due and past.last_step < past.cancellation < place:
             await self._cancel_at(call)  # The wait has ended only after the cancellation.
@@ -387,17 +389,26 @@ class Function:
         if key not in self.timers.recorded and key in self._timed:
             self.timers.recorded.add(key)
             call = next(iter(self._timed[key][1]))
-            self._timed_out(call, [timer.key for timer in call.timers].index(key))
+            self._timed_out(call, [[timer.key for timer in call.timers].index(key)])
 
-    def _note_expired(self, call: _Call, earlier: int = 0) -> None:
+    def _note_expired(self, call: _Call) -> None:
         """Records timers that have expired without cancelling this call, as around `shield`."""
-        while call.timers and (place := self.timers.claim(call.timers)) is not None:
-            self._timed_out(call, place, earlier)
+        if places := self.timers.claim(call.timers):
+            self._timed_out(call, places)
 
-    def _timed_out(self, call: _Call, place: int, earlier: int = 0) -> None:
+    def _timed_out(self, call: _Call, places: list[int]) -> None:
         if not self._is_finishing and not self._context.is_stopped:
             decision = self._decide(TIMED_OUT, call)
-            decision.outer_timer, decision.after = place, max(decision.after - earlier, 0)
+            decision.outer_timers, decision.is_late = places, call not in self._open
+            if call.returned:  # The timer has expired while that result was on its way.
+                decision.after = min(decision.after, call.returned - 1)
+
+    def _close_timers(self, call: _Call, *, has_returned: bool) -> None:
+        """The call has ended, and the tasks that await its task find that out a few turns later."""
+        if has_returned:
+            call.returned = self._received
+            self._note_expired(call)
+        timers.hold(call.timers, partial(self._forget_timers, call))
 
     def _cut_off(self, call: _Call) -> bool:
         """The call is cancelled. Returns whether that is a new decision of the function."""
@@ -430,45 +441,44 @@ class Function:
         known = {timer.key for timer in call.timers}
         found = self.timers.of_tasks(timers.with_awaiters(call.task)[1:])
         outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
-        decision.outer_timer = self.timers.claim(outer)
-        if decision.outer_timer is None:
-            decision.timer = self.timers.claim(self.timers.of_tasks([call.task]))
+        decision.outer_timers = self.timers.claim(outer)
+        decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
 
-    async def _repeat(self, call: _Call, decision: Decision) -> None:
-        """Lets happen to the call what has happened to it in an earlier attempt."""
-        call.is_cut_off_again = decision.kind == CUT_OFF
-        if decision.kind == CUT_OFF and decision.timer is None and decision.outer_timer is None:
-            await self._await_cut_off(call, decision)
-            return
-        await self._turn(call, decision.place)
+    async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
+        """Lets happen to the call what has happened to it in an earlier attempt. The decisions
+        after a cut-off belong to the next call with the same name."""
+        while recorded and (not call.is_cut_off_again or recorded[0].is_late):
+            decision = recorded.popleft()
+            call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
+            # This also happens if an earlier decision has ended the call by then.
+            turn = self._ask_turn(call, decision.place)
+            turn.add_done_callback(partial(self._carry_out, call, decision), context=Variables())
+            self._is_cancel_replayed = self._is_cancel_replayed or decision.kind == JOB_CANCELLED
+        if call.is_cut_off_again:
+            await self._await_cut_off(call)
+
+    def _carry_out(self, call: _Call, decision: Decision, _: object) -> None:
         if decision.kind == JOB_CANCELLED:
-            # The cut-off that follows must be known before the cancellation arrives.
-            self._spawn(self._cancel_again())
-            return
-        # The task has to be suspended for its timers to be visible.
-        self._spawn(self._fire(call, decision))
-        if decision.kind == CUT_OFF:
-            await self._await_cut_off(call, None)
+            self._cancel(None)
+        elif call.task is not None and (decision.timers or decision.outer_timers):
+            self._spawn(self._fire(call, call.task, decision))
 
-    async def _fire(self, call: _Call, decision: Decision) -> None:
-        for _ in range(TURNS_MAX):
-            if call.task is None or call not in self._open:
-                return
-            place = decision.timer or decision.outer_timer or 0
-            if decision.timer is None and place >= len(call.timers):
-                self._find_timers(call)
-            found = call.timers if decision.timer is None else self.timers.of_tasks([call.task])
-            if place < len(found):
-                self.timers.fire(found[place])
-                return
+    async def _fire(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
+        for _ in range(TURNS_MAX):  # The code may still be on its way to the timer.
+            if call not in self._open or max(decision.outer_timers, default=-1) < len(call.timers):
+                break
+            self._find_timers(call)
             await asyncio.sleep(0)
+        own = self.timers.of_tasks([task]) if call in self._open else []
+        for found, places in ((call.timers, decision.outer_timers), (own, decision.timers)):
+            for place in places:
+                if place < len(found):
+                    self.timers.fire(found[place])
 
-    async def _await_cut_off(self, call: _Call, decision: Decision | None) -> None:
+    async def _await_cut_off(self, call: _Call) -> None:
         """Waits to be cancelled. Returns if nothing is left that could cancel the call, as after a
         deploy that has removed a timeout, or a retry of the step that had failed beside it."""
         loop, pause = asyncio.get_running_loop(), STUCK_SECONDS
-        if decision is not None:
-            await self._turn(call, decision.place)
         call.is_idle = True
         while True:
             check: asyncio.Future[None] = loop.create_future()
@@ -603,6 +613,8 @@ class Function:
         """Whether the job is cancelled, and neither has the code been told nor will a replay."""
         if not self._past.cancellation or self._context.cancelled or self._is_finishing:
             return False
+        if self._is_cancel_replayed:
+            return False
         decisions = (each for some in self._past.decisions.values() for each in some)
         return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
 
@@ -649,9 +661,6 @@ class Function:
             await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
             for threads in self._threads:
                 threads.interrupt()
-
-    async def _cancel_again(self) -> None:
-        self._cancel(None)
 
     def _cancel(self, call: _Call | None) -> None:
         """Raises the cancellation in the function's code."""
@@ -1053,7 +1062,7 @@ class _Call:
 
     __slots__ = (
         "_ended", "_function", "_is_cancelled", "awaiters", "is_clean_up", "is_cut_off_again",
-        "is_idle", "key", "kind", "result", "runner", "task", "timers", "wait",
+        "is_idle", "key", "kind", "result", "returned", "runner", "task", "timers", "wait",
     )  # fmt: skip
 
     def __init__(self, function: Function, key: bytes, kind: str) -> None:
@@ -1068,6 +1077,7 @@ class _Call:
         self.is_clean_up = False  # It is made in a `finally` block or the like.
         self.is_cut_off_again = False  # Its cancellation is recorded already.
         self.result: StepView | None = None  # Saved, but not received by the code yet.
+        self.returned = 0  # The number of the result that it has returned.
         self.wait = 0  # The number of the wait that is open for it at the cluster.
 
     def ended(self) -> asyncio.Future[None]:
@@ -1091,14 +1101,12 @@ class _Call:
         function = self._function
         del function._open[self]
         function._sleeps.pop(self, None)
-        function._forget_timers(self)
         if kind is GeneratorExit:
             return
         if self._ended is not None:
             self._ended.set_result(None)
-        if self.timers and (kind is None or issubclass(kind, Exception)):
-            function._note_expired(self, earlier=1)  # Before the result that it returns now.
-            timers.hold(self.timers)
+        if self.timers:
+            function._close_timers(self, has_returned=kind is None or issubclass(kind, Exception))
         if (
             kind is not None
             and issubclass(kind, asyncio.CancelledError)

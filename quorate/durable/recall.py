@@ -39,13 +39,13 @@ class Recall:
         """Whether what comes now has company."""
         return self._giving is not None
 
-    async def turn(self, place: float) -> None:
-        """Returns when it is the turn of what ended at this place."""
+    def turn(self, place: float) -> asyncio.Future[None]:
+        """Done when it is the turn of what ended at this place."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._count += 1
         heappush(self._asked, (place, self._count, future))
         self._go_on()
-        await future
+        return future
 
     @contextmanager
     def keeping(self, place: float) -> Iterator[None]:

@@ -75,30 +75,33 @@ class Timer:
 
 class _Timeout(Timer):
     def __init__(self, timeout: asyncio.Timeout) -> None:
-        self.key = self._timeout = timeout
+        self.key = timeout
+        self._timeout: Any = timeout
 
     @property
     def _is_entered(self) -> bool:
-        return bool(self._timeout._state.name == "ENTERED")  # type: ignore[attr-defined]
+        return bool(self._timeout._state.name == "ENTERED")
 
     def has_expired(self) -> bool:
-        return self._timeout.expired()
+        return bool(self._timeout.expired())
 
     def fire(self) -> None:
         if self._is_entered:
             # `reschedule` would let `pause` take the expiry back during the next turn of the loop.
-            self._timeout.reschedule(None)
-            self._timeout._on_timeout()  # type: ignore[attr-defined]
+            self.pause()
+            self._timeout._on_timeout()
 
     def pause(self) -> float | None:
-        when = self._timeout.when()
-        if when is None or not self._is_entered:
+        """`when()` keeps its value, because the function may read it."""
+        handle = self._timeout._timeout_handler
+        if handle is None or handle.cancelled() or not self._is_entered:
             return None
-        self._timeout.reschedule(None)
-        return when - asyncio.get_running_loop().time()
+        handle.cancel()
+        return float(self._timeout.when() - asyncio.get_running_loop().time())
 
     def resume(self, seconds: float) -> None:
-        if self._is_entered and self._timeout.when() is None:
+        handle = self._timeout._timeout_handler
+        if self._is_entered and handle is not None and handle.cancelled():  # Not rescheduled since.
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
@@ -176,14 +179,16 @@ class Timers:
             if isinstance(held, MethodType) and isinstance(held.__self__, asyncio.Timeout):
                 yield _Timeout(held.__self__)
 
-    def claim(self, timers: list[Timer]) -> int | None:
-        """The position of the outermost timer that has expired and is not recorded yet. From now
-        on it counts as recorded."""
-        for place, timer in reversed([*enumerate(timers)]):
-            if timer.has_expired() and timer.key not in self.recorded:
-                self.recorded.add(timer.key)
-                return place
-        return None
+    def claim(self, timers: list[Timer]) -> list[int]:
+        """The positions of the timers that have expired and are not recorded yet. From now on they
+        count as recorded."""
+        places = [
+            place
+            for place, timer in enumerate(timers)
+            if timer.has_expired() and timer.key not in self.recorded
+        ]
+        self.recorded.update(timers[place].key for place in places)
+        return places
 
     def fire(self, timer: Timer) -> None:
         """Repeats an expiry that is recorded already."""
@@ -202,7 +207,7 @@ class Timers:
             timer.resume(max(seconds, 0.0))
 
 
-def hold(timers: list[Timer]) -> None:
+def hold(timers: list[Timer], then: Callable[[], None]) -> None:
     """Keeps these timers from expiring while a result travels from task to task. No call is open
     during those turns of the loop, so an expiry could not be recorded."""
     loop = asyncio.get_running_loop()
@@ -214,9 +219,9 @@ def hold(timers: list[Timer]) -> None:
             return
         for timer, due in held:
             timer.resume(max(due - loop.time(), 0.0))
+        then()
 
-    if held:
-        count_down(HOLD_TURNS)
+    count_down(HOLD_TURNS)
 
 
 def _is_outside_call(step: Any) -> bool:
