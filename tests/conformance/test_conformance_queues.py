@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from conformance_examples import bodies, prepared, tenant_writes, text_fields
+from conformance_examples import bodies, prepared, running_job, tenant_writes, text_fields
 from conformance_site import Caller, Site, require_none
 
 from cluster.api.access import principals
@@ -84,6 +84,37 @@ async def test_a_limited_key_causes_no_work_in_other_queues(
     limited = await site.caller(role, tenant, queues=[OWN], payloads=True)
     owner = Caller(site, owner.key, tenant, OTHER)
     require_none(await queue_faults(site, limited, owner))
+
+
+async def test_a_limited_key_runs_nothing_again_that_has_follow_ups_in_other_queues(
+    site: Site,
+) -> None:
+    limited = await site.caller("operator", queues=[OWN], payloads=True)
+    then = {"on_success": {"name": "t", "on_failure": {"name": "t", "queue": OTHER}}}
+    then["on_success"]["queue"] = OWN
+    job = {"name": "t", "queue": OWN, **then}
+    await site.admin.must(
+        "PUT", "/v1/schedules/s", {**job, "schedule": "0 0 1 1 *", "paused": True}
+    )
+    dead = await running_job(site.admin, **then)
+    failure = {"attempt": dead["attempt"], "error": "e", "retryable": False}
+    await site.admin.must("PUT", f"/v1/jobs/{dead['job_id']}/fail", failure)
+    flow = {"name": "w", "steps": [{"id": "a", **job}]}
+    flow_id = (await site.admin.must("POST", "/v1/workflows", flow))["id"]
+    await site.admin.must("POST", f"/v1/workflows/{flow_id}/cancel", {})
+    for path, body in (
+        ("/v1/schedules/s/trigger", {}),
+        ("/v1/schedules/s/resume", {}),
+        (
+            "/v1/schedules/s/backfill",
+            {"from": "2020-01-01T00:00:00Z", "to": "2022-01-01T00:00:00Z"},
+        ),
+        (f"/v1/jobs/{dead['job_id']}/retry", {}),
+        ("/v1/jobs/retry", {"ids": [dead["job_id"]]}),
+        ("/v1/dlq/replay", {"all": True}),
+        (f"/v1/workflows/{flow_id}/retry", {}),
+    ):
+        assert (await limited.request("POST", path, body)).status == 403, path
 
 
 async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:

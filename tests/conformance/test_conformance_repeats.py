@@ -11,6 +11,7 @@ from conformance_examples import (
     bodies,
     is_for_tenants,
     operation,
+    pending_job,
     prepared,
     routes,
     succeeded,
@@ -134,6 +135,16 @@ async def test_a_repeat_after_an_unknown_outcome_does_nothing_again(
     assert (await request.send(site.admin, Idempotency_Key="k")).status == 504
     assert (await request.send(site.admin, Idempotency_Key="k")).json["code"] == "already_applied"
     assert len(raft.state.tables.jobs) == 1
+
+
+async def test_a_request_that_found_nothing_to_do_does_not_act_later(site: Site) -> None:
+    request = "POST", "/v1/queues/mail/purge", {}, {"Idempotency-Key": "k"}
+    await site.admin.must("POST", "/v1/queues/mail/pause", {})
+    assert (await site.admin.request(*request)).status == 200
+    await pending_job(site.admin)
+    forget_answers(site)
+    assert (await site.admin.request(*request)).json["code"] == "already_applied"
+    assert len(site.node.raft.state.tables.jobs) == 1
 
 
 async def test_a_refused_request_may_be_repeated(site: Site) -> None:

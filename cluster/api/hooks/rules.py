@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -13,6 +13,7 @@ from cluster.actors.payloads.data_keys import tenant_of
 from cluster.actors.payloads.sealing import queues_in
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
+from cluster.api.access.follow_ups import follow_up_queues
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import keys_apart, require_queue
 from cluster.api.access.rights import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
@@ -33,9 +34,7 @@ from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.access import views as access_views
 from cluster.machine.base.shares import prefix_owner
-from cluster.machine.commands import JobGroup
 from cluster.machine.events import Event
-from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.workflows.conditions import Condition, unmet
 from quorate.wire.base import Page
@@ -183,7 +182,7 @@ async def start_jobs(
             if options.keys_per_queue and request.unique_key is not None:
                 request.unique_key = keys_apart(request.queue or "default", request.unique_key)
             groups.append(group_alone(request, services.clock.now_ms(), services.settings))
-            if who.queues and not all(map(who.sees, _queues_of(groups[-1]))):
+            if not all(map(who.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
                 raise ProblemError(
                     "forbidden",
                     f"Rule {shown(row.name)!r} would start a job for this event in a queue that "
@@ -194,14 +193,6 @@ async def start_jobs(
         return [*map(str, ids_of(await start(services, groups, key, keys)))]
     finally:
         WHO.set(who)
-
-
-def _queues_of(job: JobGroup | Callback | None) -> Iterator[str]:
-    """Of a job and of all its follow-up jobs."""
-    if job is not None:
-        yield job.spec.queue
-        for follow_up in ("on_success", "on_failure"):
-            yield from _queues_of(getattr(job, follow_up, None))
 
 
 async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:

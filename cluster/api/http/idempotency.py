@@ -94,6 +94,9 @@ class Answers:
         token = REQUEST_MARK.set(pending)
         try:
             answer = await handle()
+            if pending.command is not None:
+                # It found nothing to do, and a repeat must not act on what comes later.
+                await services.proposer.propose(SubmitJobs([]))
         except BaseException as error:
             if pending.command is None:
                 self._keep(key, outcome._replace(status=REFUSED if _is_refusal(error) else UNKNOWN))

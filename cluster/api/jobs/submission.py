@@ -15,6 +15,7 @@ from cluster.actors.proposals.signing import one_entry
 from cluster.actors.proposals.submissions import may_gather
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.slices import Slices
+from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import apart, request_key_of
 from cluster.api.access.tenants import own
@@ -138,6 +139,7 @@ def _ttl_ms(request: web.Request, services: Services) -> int:
 
 async def propose(services: Services, command: Command) -> Any:
     """The command's result. Raises ProblemError for a refusal of the whole command."""
+    require_follow_ups(services.raft.state, command)
     result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
         raise refusal(result, about=command)

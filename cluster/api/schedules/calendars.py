@@ -131,6 +131,7 @@ async def list_calendars(call: Call[None, NamesQuery]) -> Page[wire.CalendarSumm
     "/v1/calendars",
     "Create a calendar from dates",
     need=OPERATE,
+    once=True,
     answer=wire.CalendarView,
     status=201,
     problems=("conflict",),

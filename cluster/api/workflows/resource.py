@@ -13,6 +13,7 @@ from aiohttp import web
 from cluster.actors.services import Services
 from cluster.actors.slices import Slices
 from cluster.api.access.error_texts import shown_cause
+from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import key_as_given, key_known_as
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
@@ -249,6 +250,7 @@ REFUSALS = {
 async def _change(
     services: Services, workflow_id: int, command: CancelWorkflow | RetryWorkflow | PauseWorkflow
 ) -> wire.WorkflowView:
+    require_follow_ups(services.raft.state, command)
     result = await services.proposer.propose(command)
     if result in REFUSALS:
         raise ProblemError("conflict", REFUSALS[result])
