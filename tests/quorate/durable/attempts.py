@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from quorate import Context, Scheduler
+from quorate.durable.sending import DONE
 from quorate.executors import Tools, executors_for
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.frames.from_node import Assignment
@@ -60,6 +61,7 @@ class Attempts:
         executors = executors_for(app.tasks.values(), Tools(slots))
         self.runner = Runner(executors, self.outbox, slots)
         self.runner.steps = self  # type: ignore[assignment]
+        self.runner.send_piece = lambda *_: DONE  # type: ignore[method-assign]
         self.said: list[tuple[str, Any] | None] = []
         self.logs: list[str | None] = []
         self._max_retries = max_retries
