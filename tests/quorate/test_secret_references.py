@@ -21,6 +21,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
+from cluster.actors.payloads.envelopes import TEXT, Envelopes
+from cluster.machine.jobs.ending.outcomes import as_data
+from cluster.machine.levels import ISOLATION
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
 from quorate.cli.secret_option import with_explicit_references, with_secrets
@@ -116,8 +119,29 @@ async def test_deliveries_and_events_stay_text_also_in_clones_and_workflows() ->
                 assert await rig.seen() == {"event": event, "body": STRANGER}
 
 
-@pytest.mark.parametrize("encrypted", [False, True])
-async def test_outputs_errors_and_events_that_are_passed_on_stay_text(encrypted: bool) -> None:
+def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the node encrypt outputs, events and errors as earlier releases did."""
+
+    def text(self: Envelopes, text: str) -> str:
+        return text and self._box(TEXT, json.dumps(text)[1:-1].encode()).decode()
+
+    monkeypatch.setattr(Envelopes, "text", text)
+    for module in ("cluster.actors.payloads.sealing", "cluster.api.workflows.events"):
+        monkeypatch.setattr(f"{module}.quoted", lambda text: text)
+
+
+def test_marking_an_envelope_as_data_keeps_the_value_of_text_that_looks_like_one() -> None:
+    value = ["qbox-v:red:QUJD;", '"qbox-p:red:QUJD;"']
+    assert json.loads(as_data(ISOLATION, json.dumps(value).encode())) == value
+
+
+@pytest.mark.parametrize("stored", ["plain", "encrypted", "encrypted by an earlier release"])
+async def test_outputs_errors_and_events_that_are_passed_on_stay_text(
+    stored: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encrypted = stored != "plain"
+    if stored.endswith("release"):
+        seal_without_quoting(monkeypatch)
     async with rigged(encrypted=encrypted) as rig, rig.worker():
         where, own = {"queue": rig.queue}, {"key": "secret://mailkey"}
         event = "red.paid" if encrypted else "paid"
@@ -129,10 +153,11 @@ async def test_outputs_errors_and_events_that_are_passed_on_stay_text(encrypted:
             {"id": "b", **see, "after": ["a", "e"],
              "payload": {**own, "a": {"$output": "a"}, "e": {"$output": "e"}}},
             {"id": "c", **see, "after": ["b"], "each": "a"},
+            {"id": "d", **see, "after": ["c", "e"], "payload": {"$output": "e"}},
         ]  # fmt: skip
         await rig.client.workflows.submit("flow", steps)
         assert await rig.seen() == {"key": VALUE, "a": [STRANGER], "e": STRANGER}
-        assert await rig.seen() == STRANGER
+        assert [await rig.seen(), await rig.seen()] == [STRANGER, STRANGER]
         after = {**see, "payload": {"key": OWN}}
         for fails in (False, True):
             job = {"name": "fetch", "payload": fails, "max_retries": 0, **where}

@@ -7,6 +7,10 @@ between, each part becomes an item of a list, so that what is put together is JS
     {"a": OUTPUT}    ["envelope of {\\"a\\": ", OUTPUT, "envelope of }"]
 
 Users' text may look like an envelope. It goes into one as it is, or else loses the look: `literal`.
+
+An output or event that the machine passes on to another job must not refer to secrets. The machine
+marks its envelope by escaping the first colon (`as_data`), and `opened` quotes the contents. This
+also covers envelopes from releases that did not quote before they encrypted.
 """
 
 from __future__ import annotations
@@ -36,7 +40,9 @@ GONE = b"(encrypted with a key that was deleted)"
 CUT = b"(encrypted)"
 BOX_CHARS_MIN = 44  # of a nonce, a tag and one byte; what is shorter is no envelope
 
-_BOX = re.compile(rb"qbox-([vpot]):([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)")
+_BOX = re.compile(
+    rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)"
+)
 _NEEDS_NONE = re.compile(rb"[\s,\[\]]*")  # what a list of outputs consists of besides them
 
 _items = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -133,7 +139,7 @@ def opened(text: bytes, find: Find) -> bytes:
     parts: list[bytes] = []
     at = 0
     for found in _BOX.finditer(text):
-        kind, tenant, box, end = found.groups()
+        kind, is_data, tenant, box, end = found.groups()
         if len(box) < BOX_CHARS_MIN:
             continue
         envelopes = find(tenant.decode())
@@ -143,6 +149,8 @@ def opened(text: bytes, find: Find) -> bytes:
             plain = GONE if end else CUT
         elif kind == OPENING and text[found.end() + 3 : found.end() + 4] == b"}":
             plain, behind = plain.removesuffix(b","), behind - 1  # nothing was added
+        elif is_data or kind == TEXT:
+            plain = quoted(plain)
         parts += (text[at : found.start() - before], literal(plain))
         at = found.end() + behind
     parts.append(text[at:])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from msgspec import Struct
 
@@ -11,6 +13,8 @@ from cluster.machine.jobs import lifecycle
 from quorate.wire.parsing.references import quoted
 
 REASON_CHARACTERS_MAX = 500
+
+_ENVELOPE = re.compile(rb'("qbox-[vp]):')  # See `actors/payloads/envelopes`.
 
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _encode = msgspec.json.Encoder().encode
@@ -42,8 +46,11 @@ def as_json(output: bytes | None) -> bytes:
 
 def as_data(level: int, text: bytes) -> bytes:
     """An output, outcome or event as it is put into another job's payload: nothing in it refers to
-    a secret. Encrypted data was quoted before it was sealed."""
-    return quoted(text) if level >= ISOLATION else text
+    a secret. The machine cannot read encrypted data, so it escapes the first colon of each
+    envelope. That keeps the JSON value, and tells the node to quote what it decrypts."""
+    if level < ISOLATION:
+        return text
+    return quoted(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
 
 
 def encode_outcome(outcome: JobEnd) -> bytes:
