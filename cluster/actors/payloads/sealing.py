@@ -17,6 +17,7 @@ from cluster.actors.payloads.data_keys import DataKeys, TenantsMixed, tenant_of
 from cluster.actors.payloads.envelopes import MARK, Envelopes, NoEnvelopes, literal
 from cluster.encryption import TenantKeys
 from cluster.machine import commands as c
+from cluster.machine import views
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.records import (
@@ -187,6 +188,8 @@ class Sealer:
         return replace(command, payload=payload, groups=[*map(self.group, command.groups)])
 
     def _schedule(self, command: c.PutSchedule) -> c.PutSchedule:
+        if (stored := views.schedule(self._raft.state, command.schedule_id)) is not None:
+            self._require_same_tenant(command, stored, stored.spec.queue)
         envelopes = self.data_keys.sealing(command.spec.queue)
         return replace(command, payload=_value(envelopes, command.payload))
 
@@ -263,6 +266,23 @@ class Sealer:
         on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
         return replace(callback, opening=opening, on_success=on_success, on_failure=on_failure)
 
+    def _require_same_tenant(
+        self, job: c.PutSchedule | Callback, stored: views.ScheduleView | Callback | None, was: str
+    ) -> None:
+        """Raises TenantsMixed if a changed schedule takes its job or a follow-up job out of an
+        encrypted tenant. `was` is the job's queue so far, or that of its parent if it is new."""
+        tenant = tenant_of(was)
+        if tenant_of(job.spec.queue) != tenant and self.data_keys.find(tenant) is not None:
+            raise TenantsMixed(
+                f"The payloads of {tenant} are encrypted, so this schedule and its follow-up jobs "
+                f"cannot move to queue {job.spec.queue!r}. Nothing was changed. Choose a queue of "
+                f"{tenant}, or create a new schedule."
+            )
+        for name in ("on_success", "on_failure"):
+            if (follow_up := getattr(job, name, None)) is not None:
+                before = getattr(stored, name, None)
+                self._require_same_tenant(follow_up, before, before.spec.queue if before else was)
+
     def _asked(self, envelopes: Envelopes | None, asked: Question | None) -> Question | None:
         if asked is None:
             return None
@@ -311,7 +331,7 @@ class Sealer:
     ) -> bytes | None:
         if envelopes is None or output is None:
             return output and literal(output)
-        output = quoted(output)  # the machine cannot quote what it passes on encrypted
+        output = quoted(output)  # Below level ISOLATION, the machine passes it on unmarked.
         return (
             envelopes.items(output)
             if is_gone_through(self._raft.state, job_id)

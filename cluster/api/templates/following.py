@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cluster.actors.payloads.data_keys import tenant_of
+from cluster.actors.payloads.data_keys import TenantsMixed, tenant_of
 from cluster.actors.proposals.signing import one_entry
 from cluster.actors.services import Services
 from cluster.actors.slices import Slices
@@ -276,6 +276,8 @@ class Following:
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
             self.done.leave("schedule", shown(view.id), _told(error))
+        except TenantsMixed as error:
+            self.done.leave("schedule", shown(view.id), str(error))
 
 
 def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:

@@ -55,3 +55,33 @@ async def test_no_condition_looks_at_what_is_encrypted(api: Api) -> None:
             {"id": "b", "name": "t", "queue": queue, "after": [when]},
         ]
         assert (await api("POST", "/v1/workflows", {"name": "f", "steps": steps})).status == status
+
+
+async def test_a_schedule_and_its_follow_up_jobs_stay_in_an_encrypted_tenant(api: Api) -> None:
+    assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
+    inside, outside = ({"name": "b", "queue": queue} for queue in ("red.mail", "blue.mail"))
+    body = {"name": "t", "queue": "red.q", "every_seconds": 60, "on_success": inside}
+    path = "/v1/schedules/red.s"
+    before = (await api("PUT", path, body)).json
+    for change in (
+        {"queue": "blue.q"},
+        {"queue": "plain"},
+        {"on_success": outside},
+        {"on_failure": outside},
+        {"on_success": inside | {"on_failure": outside}},
+    ):
+        for refused in (await api("PATCH", path, change), await api("PUT", path, body | change)):
+            assert (refused.status, refused.code) == (409, "conflict"), change
+            assert "Choose a queue of red" in refused.json["detail"]
+    assert (await api("PATCH", path, {"queue": None})).status == 409
+    assert (await api.get(path))["version"] == before["version"]
+    assert (await api("PATCH", path, {"queue": "red.other"})).status == 200
+
+
+async def test_a_schedule_may_change_if_nothing_leaves_an_encrypted_tenant(api: Api) -> None:
+    assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
+    follow_up = {"name": "b", "queue": "blue.mail"}
+    body = {"name": "t", "queue": "blue.q", "every_seconds": 60, "on_success": follow_up}
+    assert (await api("PUT", "/v1/schedules/s", body)).status == 201
+    for change in ({"queue": "plain"}, {"queue": "red.q"}, {"every_seconds": 30}):
+        assert (await api("PATCH", "/v1/schedules/s", change)).status == 200, change
