@@ -11,7 +11,7 @@ import re
 import zlib
 from contextlib import suppress
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qs
 
 import msgspec
 
@@ -67,7 +67,8 @@ def decompressed(body: bytes, encoding: str, bytes_max: int) -> bytes:
 
 def data_of(body: bytes, content_type: str) -> Any:
     """The value of a body: JSON regardless of the content type, else the fields of a form, else
-    text. GitHub and Slack put JSON into the field `payload` of a form."""
+    text. A repeated field of a form becomes a list. GitHub and Slack put JSON into the field
+    `payload` of a form."""
     with suppress(ValueError):
         return _json_of(body, content_type)
     if not content_type.lower().startswith(FORM):
@@ -75,8 +76,10 @@ def data_of(body: bytes, content_type: str) -> Any:
             return decode_text(body, _charset(content_type))
         except ValueError:
             return body.decode(errors="replace")
-    fields = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
-    return data_of(fields["payload"].encode(), "") if [*fields] == ["payload"] else fields
+    fields = parse_qs(body.decode(errors="replace"), keep_blank_values=True)
+    if [*fields] == ["payload"] and len(fields["payload"]) == 1:
+        return data_of(fields["payload"][0].encode(), "")
+    return {name: values[0] if len(values) == 1 else values for name, values in fields.items()}
 
 
 def _json_of(body: bytes, content_type: str) -> Any:

@@ -48,6 +48,7 @@ from cluster.machine import views
 from cluster.machine.commands import RetryJobs
 from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
 from cluster.machine.jobs import lifecycle
+from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
@@ -220,10 +221,7 @@ async def _start(
     headers = documented_headers(row.sender, received) if options.headers else None
     request = request_of(definition, said.event, received.data, f"hook:{shown(row.name)}", headers)
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else said.id
-    key = RequestKey()
-    if delivery_id:
-        digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
-        key = RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
+    key = _legacy_key(services, row, said) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
     group = group_alone(request, services.clock.now_ms(), services.settings)
     result = await start(services, [group], key, [said_of(request)])
@@ -245,6 +243,23 @@ async def _start(
         reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
         return _ignored(counts, reason, str(job_id))
     return HookDelivery(str(job_id), True)
+
+
+def _key_of(row: Hook, delivery_id: str) -> RequestKey:
+    if not delivery_id:
+        return RequestKey()
+    digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
+    return RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
+
+
+def _legacy_key(services: Services, row: Hook, said: Delivery) -> RequestKey | None:
+    """The key that earlier releases give to the delivery. It applies while one of them may still
+    lead, and afterwards until it expires. A repetition does not extend its life."""
+    if not said.legacy_id:
+        return None
+    key, raft = _key_of(row, said.legacy_id), services.raft
+    is_known = raft.state.tables.requests.get(key.key) is not None
+    return key if is_known or raft.feature_level < ISOLATION else None
 
 
 def _is_wanted(row: Hook, event: str) -> bool:

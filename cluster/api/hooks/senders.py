@@ -46,13 +46,15 @@ class Refused(Exception):
 class Delivery(NamedTuple):
     """`id` is the same each time the sender repeats the delivery. If it is empty, every delivery
     is new. `answers_only`: the sender only tests the address, and no job starts. `empty_reply`: the
-    sender would show a response body to a person, or treat it as an error."""
+    sender would show a response body to a person, or treat it as an error. `legacy_id`: the id
+    that clusters use below feature level 12, if it differs from `id`."""
 
     id: str
     event: str = ""
     challenge: str | None = None
     answers_only: bool = False
     empty_reply: bool = False
+    legacy_id: str = ""
 
 
 @dataclass
@@ -143,7 +145,8 @@ def _github(secrets: list[str], received: Received) -> Delivery:
     _require((f"sha256={each}" for each in _hex(secrets, received)), [signature])
     event = received.header("X-GitHub-Event")
     delivery_id = _id_and_body("github", received, "X-GitHub-Delivery")
-    return Delivery(delivery_id, event, answers_only=event == "ping")
+    legacy_id = body_id("github", received)
+    return Delivery(delivery_id, event, answers_only=event == "ping", legacy_id=legacy_id)
 
 
 def _slack(secrets: list[str], received: Received) -> Delivery:
@@ -168,7 +171,9 @@ def _shopify(secrets: list[str], received: Received) -> Delivery:
     digests = received.digests(secret.encode() for secret in secrets)
     _require((base64.b64encode(each).decode() for each in digests), [signature])
     delivery_id = _id_and_body("shopify", received, "X-Shopify-Webhook-Id", "X-Shopify-Event-Id")
-    return Delivery(delivery_id, received.header("X-Shopify-Topic"))
+    topic = received.header("X-Shopify-Topic")
+    legacy_id = f"{topic} {hashlib.sha256(received.body).hexdigest()}"
+    return Delivery(delivery_id, topic, legacy_id=legacy_id)
 
 
 def _token(secrets: list[str], received: Received) -> Delivery:
@@ -179,10 +184,12 @@ def _token(secrets: list[str], received: Received) -> Delivery:
     offered = [given, token] if scheme.lower() == "bearer" else [given]
     _require(secrets, offered, "the token is another one")
     delivery_id = received.header("Idempotency-Key") or received.header("webhook-id")
-    if not delivery_id and received.header("X-Gitlab-Event-UUID"):
+    legacy_id = "" if delivery_id else received.header("X-Gitlab-Event-UUID")
+    if legacy_id:
         # GitLab gives the same UUID to all events that one event causes through webhooks.
         delivery_id = _id_and_body("token", received, "X-Gitlab-Event-UUID")
-    return Delivery(delivery_id, received.header("X-Gitlab-Event") or received.field("type"))
+    event = received.header("X-Gitlab-Event") or received.field("type")
+    return Delivery(delivery_id, event, legacy_id=legacy_id)
 
 
 SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import gzip
+import hashlib
 import hmac
 import zlib
 from typing import Any
@@ -12,7 +13,8 @@ from urllib.parse import urlencode
 import pytest
 from api_fakes import Answer, Api
 
-from cluster.machine.levels import BILLS
+from cluster.api.hooks.resource import KEY, KNOWN_MS
+from cluster.machine.levels import BILLS, ISOLATION
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}
@@ -63,6 +65,44 @@ async def test_gitlab_events_that_share_a_uuid_are_different_deliveries(api: Api
     headers = {"X-Gitlab-Token": SECRET, "X-Gitlab-Event-UUID": "u"}
     news = [(await post(api, body, **headers)).json["is_new"] for body in (b"1", b"2", b"1")]
     assert news == [True, True, False]
+
+
+@pytest.mark.parametrize("sender", ["github", "shopify", "token"])
+async def test_a_repetition_across_the_upgrade_starts_no_second_job(api: Api, sender: str) -> None:
+    async def is_new(body: bytes, delivery_id: str) -> bool:
+        headers = {**signed(sender, body, delivery_id), "X-Shopify-Topic": "orders/paid"}
+        headers |= {"X-Gitlab-Token": SECRET, "X-Gitlab-Event-UUID": delivery_id}
+        return bool((await post(api, body, **headers)).json["is_new"])
+
+    state, digest = api.node.raft.state, hashlib.sha256(b"1").hexdigest()
+    state.level = BILLS
+    await hook(api, sender)
+    assert await is_new(b"1", "a")
+    # A leader of the previous release looks for exactly this key.
+    old_id = {"github": digest, "shopify": f"orders/paid {digest}", "token": "a"}[sender]
+    assert state.tables.requests.get(f"{KEY} h {hashlib.sha256(old_id.encode()).hexdigest()}")
+    state.level = ISOLATION
+    api.node.clock.advance(KNOWN_MS - 60_000)
+    assert not await is_new(b"1", "a")
+    api.node.clock.advance(120_000)
+    assert await is_new(b"2", "b")
+    # The old key has expired, so a delivery that only shares that key is new.
+    similar = (b"3", "a") if sender == "token" else (b"1", "c")
+    assert [await is_new(*similar), await is_new(*similar)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("form", "expected"),
+    [
+        (b"tag=a&to=x&tag=&tag=c", {"tag": ["a", "", "c"], "to": "x"}),
+        (b"payload=1&payload=2", {"payload": ["1", "2"]}),
+        (b"payload=tag%3Da", "tag=a"),
+    ],
+)
+async def test_a_repeated_field_of_a_form_is_a_list(api: Api, form: bytes, expected: Any) -> None:
+    await hook(api, "token")
+    answer = await post(api, form, type=FORM, **BEARER)
+    assert (await payload_of(api, answer))["body"] == expected
 
 
 async def test_documented_headers_reach_the_job_on_request(api: Api) -> None:
