@@ -7,11 +7,13 @@ class, so without help its rows would go to the default bind or to a read replic
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Mapper, Session, mapperlib, scoped_session
 
 from .models import declared_tables
 from .table import TABLE
@@ -58,15 +60,45 @@ def _declared_bind(binds: dict[Any, Any]) -> Any:
 
 
 def _routed_bind(session: Session) -> Any:
-    """Asks a custom `get_bind` where an INSERT goes. The recipe in SQLAlchemy's manual recognises
-    a write by `_flushing`, and others do by the type of the statement."""
+    """Asks a custom `get_bind` where an INSERT goes: for each model that shares the metadata of the
+    outbox, or else for the outbox table. The recipe in SQLAlchemy's manual recognises a write by
+    `_flushing`, and others do by the type of the statement."""
     declared = list(declared_tables)
     table = declared[0] if len(declared) == 1 else sqlalchemy.Table(TABLE, sqlalchemy.MetaData())
     was_flushing, session._flushing = session._flushing, True
     try:
-        return session.get_bind(mapper=None, clause=sqlalchemy.insert(table))
+        models = _models_by_bind(session, declared)
+        if not models:
+            return session.get_bind(mapper=None, clause=sqlalchemy.insert(table))
     finally:
         session._flushing = was_flushing
+    if len(models) > 1:
+        raise TypeError(
+            f"this session writes {' and '.join(sorted(models.values()))} to different databases, "
+            "and each shares its metadata with an outbox table. No job was written. Pass the "
+            'connection of the right database: outbox=session.connection(bind_arguments={"mapper": '
+            f"{min(models.values())}}})"
+        )
+    return next(iter(models))
+
+
+def _models_by_bind(session: Session, tables: list[sqlalchemy.Table]) -> dict[Any, str]:
+    """For each database that gets models of these tables' metadata, the name of one such model."""
+    metadata = {table.metadata for table in tables}
+    # SQLAlchemy has no public way from a MetaData to its mapped classes.
+    mappers: list[Mapper[Any]] = [
+        mapper for registry in mapperlib._all_registries() for mapper in registry.mappers
+    ]
+    found = {}
+    for mapper in mappers:
+        table = mapper.local_table
+        if isinstance(table, sqlalchemy.Table) and table.metadata in metadata:
+            # A router may reject the models of another part of the application.
+            with suppress(UnboundExecutionError, LookupError):
+                bind = session.get_bind(mapper=mapper, clause=sqlalchemy.insert(table))
+                if bind is not None:
+                    found[bind] = mapper.class_.__name__
+    return found
 
 
 def _only_bind(session: Session, binds: dict[Any, Any]) -> Any:

@@ -46,13 +46,23 @@ class Two:
 
 
 @pytest.fixture
-def two(tmp_path: Path) -> Two:
-    return Two(tmp_path)
+def two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Two:
+    found = Two(tmp_path)
+    # The models of other tests are not part of this application.
+    monkeypatch.setattr("quorate.outbox.sessions.declared_tables", {found.table})
+    return found
 
 
 def routing(two: Two, is_write: Any) -> Any:
     def get_bind(self: Any, mapper: Any = None, clause: Any = None) -> Any:
         return two.shop if is_write(self, clause) else two.other
+
+    return type("Routing", (orm.Session,), {"get_bind": get_bind})()
+
+
+def by_model(two: Two, *models: type) -> Any:
+    def get_bind(self: Any, mapper: Any = None, clause: Any = None) -> Any:
+        return two.shop if mapper is not None and issubclass(mapper.class_, models) else two.other
 
     return type("Routing", (orm.Session,), {"get_bind": get_bind})()
 
@@ -76,6 +86,8 @@ SESSIONS = {
     "undeclared": lambda two: orm.Session(binds={two.other_base: two.shop}),
     "default": lambda two: orm.Session(two.shop, binds={two.other_base: two.other}),
     "scoped": lambda two: orm.scoped_session(orm.sessionmaker(binds={two.base: two.shop})),
+    "by base": lambda two: by_model(two, two.base),
+    "by model": lambda two: by_model(two, two.order),
     "by flushing": lambda two: routing(two, lambda session, _: session._flushing),
     "by clause": lambda two: routing(two, lambda _, clause: isinstance(clause, sqlalchemy.Insert)),
 }
@@ -111,3 +123,14 @@ def test_a_session_that_leaves_the_database_open_is_refused(two: Two) -> None:
         app.submit_sync("send", 1, outbox=session)
     session.commit()
     assert two.counts() == [0, 0]
+
+
+def test_a_session_that_routes_the_models_to_several_databases_is_refused(two: Two) -> None:
+    key = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+    visit = type("Visit", (two.base,), {"__tablename__": "visits", "id": key})
+    session = by_model(two, two.order)
+    with pytest.raises(TypeError, match=f"Order and {visit.__name__} to different databases"):
+        app.submit_sync("send", 1, outbox=session)
+    app.submit_sync("send", 1, outbox=session.connection({"mapper": two.order.__mapper__}))
+    session.commit()
+    assert two.counts() == [1, 0]
