@@ -254,7 +254,8 @@ class Flows(Checker):
         for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
             name = f"step {plan.id} of workflow {workflow_id}"
             verdict, _ = judge_whole(level, flow, graph, place)
-            is_skipped = step.state == lifecycle.SKIPPED and step.reason != NOT_NEEDED
+            has_lost_race = step.started_ms > 0 and step.reason == NOT_NEEDED
+            is_skipped = step.state == lifecycle.SKIPPED and not has_lost_race
             if (verdict is Verdict.SKIP) != is_skipped:
                 self._world.fail(f"{name}: {lifecycle.STATUS[step.state]} against {verdict.name}")
             jobs = len(self._created.get(f"workflow:{workflow_id}/{plan.id}", ()))

@@ -89,23 +89,48 @@ def would_begin_without(flow: Workflow, place: int, others: Container[int]) -> b
     return fulfilled >= (plan.join or len(plan.after))
 
 
-def is_idle(level: int, flow: Workflow, graph: Graph, place: int) -> bool:
-    """Whether a step waits for an event or a time that changes nothing any more."""
-    is_unneeded = _is_unneeded if level >= ISOLATION else _is_forsaken
-    return flow.steps[place].state == RUNNING and is_unneeded(flow, graph, place)
+def is_idle(level: int, flow: Workflow, graph: Graph, place: int, needed: set[int]) -> bool:
+    """Whether a step waits for an event or a time that changes nothing any more. `needed` caches
+    the steps that were found to be needed, so that many waits search a shared chain only once."""
+    if flow.steps[place].state != RUNNING:
+        return False
+    if level < ISOLATION:
+        return _is_forsaken(flow, graph, place)
+    return _is_unneeded(flow, graph, place, needed)
 
 
-def _is_unneeded(flow: Workflow, graph: Graph, place: int) -> bool:
-    """Whether all steps that follow this one have started or ended without it.
+def _is_unneeded(flow: Workflow, graph: Graph, place: int, needed: set[int]) -> bool:
+    """Whether all steps that follow this one have started or ended without it, or are unneeded
+    waits themselves. The search is iterative, because a chain of waits may be long.
 
     The step that stands for an included workflow follows all steps of that workflow, but it needs
     only the last ones. These are unneeded when the included workflow itself is."""
+    reached_from, stack = {place: NOBODY}, [place]
+    while stack:
+        step = stack.pop()
+        later = None if step in needed else _waiting_behind(flow, graph, step)
+        if later is None:
+            while step != NOBODY:
+                needed.add(step)
+                step = reached_from[step]
+            return False
+        new = [each for each in later if each not in reached_from]
+        reached_from.update(dict.fromkeys(new, step))
+        stack += new
+    return True
+
+
+def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | None:
+    """The steps that decide whether this one is needed. None if it is needed in any case, because
+    a job waits for it or because it is a last step of the whole workflow."""
     owner = graph.owners[place]
-    if followers := [later for later in graph.followers[place] if later != owner]:
-        return all(flow.steps[later].state != WAITING for later in followers)
-    if owner == NOBODY:
-        return False
-    return flow.steps[owner].state != WAITING or _is_unneeded(flow, graph, owner)
+    followers = [later for later in graph.followers[place] if later != owner]
+    if not followers and owner == NOBODY:
+        return None
+    waiting = [later for later in followers or [owner] if flow.steps[later].state == WAITING]
+    if any(later != owner and flow.plans[later].wait is None for later in waiting):
+        return None
+    return waiting
 
 
 def _is_forsaken(flow: Workflow, graph: Graph, place: int) -> bool:

@@ -68,10 +68,10 @@ def advance(
     else:
         room -= yield from _follow(state, flow, moved, room, effects)
     may_skip = state.level >= HOLDS
-    while may_skip:
-        may_skip = False
+    while may_skip and graph.waits:
+        may_skip, needed = False, set[int]()
         for place in graph.waits:
-            if is_idle(state.level, flow, graph, place):
+            if is_idle(state.level, flow, graph, place, needed):
                 end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
                 room -= yield from _follow(state, flow, place, room, effects)
                 # That may have ended an included workflow, against which an earlier wait raced.

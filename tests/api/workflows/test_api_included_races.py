@@ -53,6 +53,38 @@ async def test_a_wait_that_lost_its_race_is_skipped_in_an_included_workflow(
     assert all("ok" in step.split(".") for step in skipped)
 
 
+FIRST = {"id": "first", "wait_for": {"seconds": 100}}
+SECOND = OK | {"after": ["first"]}
+CHAIN = [{"id": f"w{n}", "wait_for": {"seconds": 9}, "after": [f"w{n - 1}"]} for n in range(1, 990)]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [FIRST, SECOND, AUTO, GO],
+        [inner(FIRST, SECOND, AUTO, GO)],
+        [inner(FIRST, SECOND | {"id": "second"}, step_id="ok"), AUTO, GO],
+        [FIRST, inner(OK, step_id="ok") | {"after": ["first"]}, AUTO, GO],
+        [FIRST, OK | {"after": [{"step": "first", "on": "ended"}]}, AUTO, GO],
+        [FIRST | {"id": "w0"}, *CHAIN, OK | {"after": [CHAIN[-1]["id"]]}, AUTO, GO],
+    ],
+    ids=["two", "all included", "both included", "second included", "after any end", "long"],
+)
+async def test_waits_in_a_row_lose_a_race_together(api: Api, steps: list[dict[str, Any]]) -> None:
+    flow = await run(api, steps, "left", "sum")
+    assert flow["status"] == "completed"
+    completed = {step for step, status in statuses(flow).items() if status != "skipped"}
+    assert {step.rpartition(".")[2] for step in completed} - {"inner"} == {"auto", "go"}
+
+
+@pytest.mark.parametrize("last", [THEN, FIRST | {"id": "then"}], ids=["job", "wait"])
+async def test_waits_in_a_row_go_on_for_a_step_that_needs_them(
+    api: Api, last: dict[str, Any]
+) -> None:
+    flow = await run(api, [FIRST, SECOND, AUTO, GO, last | {"after": ["ok"]}], "left", "sum")
+    assert (statuses(flow)["first"], statuses(flow)["ok"]) == ("running", "waiting")
+
+
 async def test_a_wait_that_is_the_last_step_of_an_included_workflow_is_needed(api: Api) -> None:
     flow = await run(api, [inner(OK, AUTO), NEXT], "left")
     assert (statuses(flow)["inner.ok"], statuses(flow)["next"]) == ("running", "waiting")
