@@ -30,6 +30,7 @@ from cluster.history.functions import PastFunctions
 from cluster.history.ids import PastIds
 from cluster.history.readers import Readers
 from cluster.history.record import FinishedJob, HistoryError, PastEvent, Query
+from cluster.history.schedule_runs import index_of
 from cluster.history.store import Store
 from cluster.history.transfer.exchange import Exchange
 from cluster.history.transfer.gaps import Gap, total_entries
@@ -74,6 +75,7 @@ class History:
         self.hurry = self._upkeep.hurry
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
         self._index_missing: int | None = None  # the first one that was left out
+        self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
         self._changed = threading.Condition()  # guards what follows
         self._buffer = Buffer()
         self._writing = Buffer()
@@ -169,7 +171,18 @@ class History:
         with self._changed:
             row = self._buffer.find(job_id)
             other = self._writing.find(job_id)
-        return row if other is None else _latest(row, other)
+        return self._visible(row if other is None else _latest(row, other))
+
+    def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
+        if row is None or not self._deleted:
+            return row
+        return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
+
+    def _is_hidden(self, name: str, index: int, at_ms: int) -> bool:
+        """Whether a row of this queue or schedule belongs to a tenant that was deleted since."""
+        tenant, dot, _ = name.partition(".")
+        until = self._deleted.get(tenant) if dot else None
+        return until is not None and index <= until[0] and at_ms <= until[1]
 
     async def lookup(self, job_id: int) -> FinishedJob | None:
         """The row of a job, wherever it is; None if it never finished or was pruned.
@@ -180,7 +193,7 @@ class History:
         if row is not None and row.index > self._index_at_open:
             return row
         stored = await self._readers.look_up(lambda store: store.find(job_id))
-        return row if stored is None else _latest(row, stored)
+        return row if stored is None else self._visible(_latest(row, stored))
 
     async def list(
         self,
@@ -209,9 +222,9 @@ class History:
             rows, next_id = await self._readers.search(page)
             for row in rows:
                 newer = buffered.find(row.job_id)
-                if newer is None or newer.index <= row.index:
+                if (newer is None or newer.index <= row.index) and self._visible(row):
                     stored[row.job_id] = row
-        for row in itertools.islice(buffered.newest(query, end_id), limit):
+        for row in itertools.islice(filter(self._visible, buffered.newest(query, end_id)), limit):
             stored.setdefault(row.job_id, row)
         return [stored[job_id] for job_id in sorted(stored, reverse=True)[:limit]]
 
@@ -234,7 +247,8 @@ class History:
         )
         for row in stored:
             found[row.job_id] = _latest(found.get(row.job_id), row)
-        return [found[job_id] for job_id in sorted(found, reverse=True)[:limit]]
+        newest = (found[job_id] for job_id in sorted(found, reverse=True)[:limit])
+        return [*filter(self._visible, newest)]
 
     async def schedule_events(
         self, schedule_id: str, before_seq: int | None = None, limit: int = 100
@@ -252,7 +266,10 @@ class History:
         found = {each.seq: each for each in buffered}
         stored = await self._readers.search(lambda store: store.events(schedule_id, end_seq, limit))
         found.update({each.seq: each for each in stored})
-        return [found[seq] for seq in sorted(found, reverse=True)[:limit]]
+        newest = (found[seq] for seq in sorted(found, reverse=True)[:limit])
+        return [
+            each for each in newest if not self._is_hidden(schedule_id, index_of(each), each.at_ms)
+        ]
 
     async def totals(
         self, span_ms: int, since_ms: int, kind: str, pace: Pace = AT_ONCE
@@ -284,6 +301,11 @@ class History:
                 f"history {self._path} lacks jobs since log index {self._index_missing}: "
                 "free space on its disk and restart the node"
             )
+
+    def hide(self, index: int, tenant: str, until_ms: int) -> None:
+        """Stops returning what `erase` will remove, so that a new tenant with the same name cannot
+        read it in the meantime."""
+        self._deleted[tenant] = index, until_ms
 
     async def erase(self, index: int, tenant: str, until_ms: int) -> None:
         """What a tenant's jobs and schedules did until then, which was up to the log entry `index`,

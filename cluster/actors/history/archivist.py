@@ -61,6 +61,7 @@ class Archivist:
         audit = views.audit(self._raft.state)
         for entry in audit.after(self._audited):
             if tenant := entry.deleted_tenant:
+                self._history.hide(index, tenant, entry.at_ms)
                 task = asyncio.create_task(self._erase(index, tenant, entry.at_ms))
                 self._erasing.add(task)
                 task.add_done_callback(self._erasing.discard)

@@ -200,7 +200,13 @@ def _refusal(who: Principal, need: Need) -> ProblemError:
         return _forbidden("this key may not see payloads, outputs and logs")
     if who.has_tenant:
         return _forbidden("this concerns all tenants: it takes a key that belongs to none")
-    return _forbidden("this key is for some queues only, and this concerns others as well")
+    scope = "with `--tenant` and without `--queues`, or with neither"
+    if not need.by_tenant:
+        scope = "without `--tenant` and `--queues`"
+    return _forbidden(
+        "this key is for some queues only, and this concerns others as well. "
+        f"Use a key made {scope}"
+    )
 
 
 def _forbidden(detail: str) -> ProblemError:

@@ -26,9 +26,15 @@ def queue_problem(queue: str) -> ProblemError | None:
     who = WHO.get()
     if who.sees(queue):
         return None
-    return ProblemError(
-        "forbidden", f"this key is not for queue {queue!r:.250}, but for {_listed(who.queues)}"
-    )
+    detail = f"this key is not for queue {queue!r:.250}, but for {_listed(who.queues)}"
+    meant = [name for name in who.queues if name.partition(".")[2] in (queue, ANY)]
+    if meant and not who.tenant and "." not in queue:
+        tenant = min(meant).partition(".")[0]
+        detail += (
+            f". The key belongs to no tenant, so it must name queues in full. Write "
+            f"{f'{tenant}.{queue}'!r:.250}, or use a key made with `--tenant {tenant}`"
+        )
+    return ProblemError("forbidden", detail)
 
 
 def require_queue(queue: str) -> None:

@@ -5,17 +5,21 @@ from __future__ import annotations
 from cluster.actors.maintenance.leader_watch import reached
 from cluster.actors.services import Services
 from cluster.api.access.principals import STRANGER, WHO
+from cluster.machine import views
 
 
 def checks_of(services: Services) -> dict[str, str]:
     """Every check by its name, with the reason why it fails, or an empty one."""
-    return {
+    checks = {
         "leader_known": _leader_known(services),
         "epoch_open": _epoch_open(services),
         "caught_up": _caught_up(services),
         "disk_takes_writes": _disk_takes_writes(services),
         "not_draining": "this node is stopping" if services.draining else "",
     }
+    if services.settings.access_key_file is not None:
+        checks["first_key_known"] = _first_key_known(services)
+    return checks
 
 
 def failing(services: Services) -> str:
@@ -49,6 +53,16 @@ def _caught_up(services: Services) -> str:
     how_far = f"{raft.applied_index} of {raft.commit_index} committed entries are applied"
     # One that stopped arriving may lie there for good, so by itself it is no reason.
     return how_far + ", a snapshot is arriving" * raft.health.snapshot_is_arriving
+
+
+def _first_key_known(services: Services) -> str:
+    """Until then, the node refuses every request that needs a key."""
+    if views.opening(services.raft.state) is not None:
+        return ""
+    return (
+        "the key in access_key_file is not stored in the cluster yet; the leader stores it if the "
+        "leader has that setting too"
+    )
 
 
 def _disk_takes_writes(services: Services) -> str:

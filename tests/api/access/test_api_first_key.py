@@ -26,9 +26,12 @@ async def test_nothing_is_answered_before_the_key_is_known_either(tmp_path: Path
         assert (early.status, early.code) == (503, "not_ready")
         assert (await api("POST", "/v1/access/init")).code == "conflict"
         assert not api.node.raft.applied_index
+        unready = await api("GET", "/readyz")
+        assert unready.status == 503 and "first_key_known" in unready.json["detail"]
         async with asyncio.timeout(60):
             await ask_for_keys(api.node.services, read_first_key(file))
         assert (await api("GET", "/v1/jobs")).status == 401
+        assert (await api("GET", "/readyz")).status == 200
         me = await api.get("/v1/access", **shown)
         assert (me["role"], me["key_id"]) == ("admin", "0")
         (entry,) = (await api.get("/v1/audit", **shown))["items"]

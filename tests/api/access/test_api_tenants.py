@@ -7,6 +7,7 @@ import base64
 import re
 from typing import Any
 
+import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
@@ -215,8 +216,52 @@ async def test_finished_jobs_of_a_deleted_tenant_leave_the_history(tenants: Tena
     await asyncio.gather(*tenants.api.node.archivist._erasing)
     while history._upkeep.step():  # what its thread does in the next minute
         pass
+    history._deleted.clear()  # The job is not merely hidden.
     assert (await tenants("cluster", "GET", f"/v1/jobs/{ids['red']}")).code == "unknown_job"
     assert (await tenants.get("cluster", f"/v1/jobs/{ids['blue']}"))["status"] == "cancelled"
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_a_new_tenant_never_sees_the_finished_jobs_of_its_predecessor(
+    tenants: Tenants, is_written: bool
+) -> None:
+    node, every = tenants.api.node, {"name": "t", "every_seconds": 600}
+
+    async def finished_run() -> str:
+        await tenants("red", "PUT", "/v1/schedules/s", every)
+        job_id = (await tenants("red", "POST", "/v1/schedules/s/trigger", {})).json["job_id"]
+        await tenants("red", "POST", f"/v1/jobs/{job_id}/cancel")
+        return str(job_id)
+
+    old = await finished_run()
+    await tenants("red", "DELETE", "/v1/schedules/s")
+    if is_written:
+        await node.history.flushed(node.raft.applied_index)
+    assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status == 204
+    tenants.keys["red"] = await tenants.key("cluster", role="admin", tenant="red")
+    assert (await tenants("red", "GET", f"/v1/jobs/{old}")).code == "unknown_job"
+    assert (await tenants("red", "POST", f"/v1/jobs/{old}/clone", {})).code == "unknown_job"
+    assert (await tenants("red", "GET", "/v1/schedules/s/timeline")).code == "unknown_schedule"
+    new = await finished_run()
+    assert [job["id"] for job in (await tenants.get("red", "/v1/jobs"))["items"]] == [new]
+    assert [row.job_id for row in await node.history.runs("red.s")] == [int(new)]
+
+
+async def test_a_worker_key_without_a_tenant_is_told_how_to_store_rules_and_templates(
+    tenants: Tenants,
+) -> None:
+    rule = {"event": "e", "job": {"name": "t", "queue": "mail"}}
+    template = {"job": rule["job"]}
+    tenants.keys["worker"] = await tenants.key("cluster", role="worker", queues=["blue.mail"])
+    refused = await tenants("worker", "PUT", "/v1/rules/r", rule)
+    assert "Write 'blue.mail', or use a key made with `--tenant blue`" in refused.json["detail"]
+    refused = await tenants("worker", "PUT", "/v1/templates/t", template)
+    assert "Use a key made with `--tenant` and without `--queues`" in refused.json["detail"]
+    in_full = rule | {"job": {"name": "t", "queue": "blue.mail"}}
+    assert (await tenants("worker", "PUT", "/v1/rules/r", in_full)).status == 200
+    tenants.keys["worker"] = await tenants.key("cluster", role="worker", tenant="blue")
+    assert (await tenants("worker", "PUT", "/v1/rules/r", rule)).status == 200
+    assert (await tenants("worker", "PUT", "/v1/templates/t", template)).status in (200, 201)
 
 
 async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants) -> None:
