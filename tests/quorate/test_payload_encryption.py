@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from aiohttp import ClientSession
@@ -13,8 +14,9 @@ from left_on_disk import pieces
 
 from cluster.actors.dispatch import delivery
 from cluster.actors.maintenance import backup_scheduler
+from cluster.history import History
 from quorate import Client, Context, JobFailed, Scheduler, Worker
-from quorate.errors import Conflict, QuorateError
+from quorate.errors import Conflict, NotFound, QuorateError
 from quorate.testing import free_port, local_node
 from quorate.wire.started import StartedRequest
 
@@ -210,7 +212,10 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
             with pytest.raises(Conflict, match="default is for all names without a tenant"):
                 await admin.access.delete_tenant("default")
             await admin.access.delete_tenant("red")
-            gone = (await admin.jobs.get(old.id)).payload
+            with pytest.raises(NotFound):
+                await admin.jobs.get(old.id)
+            with patch.object(History, "_is_hidden", return_value=False):  # as in a stale copy
+                gone = (await admin.jobs.get(old.id)).payload
             assert gone == "(encrypted with a key that was deleted)"
             with pytest.raises(QuorateError):
                 await app.client.submit("size", 1)

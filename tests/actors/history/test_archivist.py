@@ -34,6 +34,7 @@ class Recorder:
     def __init__(self) -> None:
         self.finished: list[Finished] = []
         self.events: list[PastEvent] = []
+        self.hidden: list[tuple[str, int]] = []
         self.erased: list[tuple[str, int]] = []
 
     def add(self, index: int, finished: list[Finished]) -> None:
@@ -44,7 +45,11 @@ class Recorder:
         assert events, "there is nothing to write"
         self.events += events
 
+    def hide(self, index: int, tenant: str, until_ms: int) -> None:
+        self.hidden.append((tenant, until_ms))
+
     async def erase(self, index: int, tenant: str, until_ms: int) -> None:
+        assert (tenant, until_ms) in self.hidden, "it can be read until it is erased"
         self.erased.append((tenant, until_ms))
 
     def skip_to(self, index: int, until_ms: int) -> None: ...
