@@ -40,7 +40,9 @@ class NodeMailbox:
             if not self._is_live():
                 return None
             message = delivery.take(self._node.state, self._job_id, topics)
-        return message and Taken(str(message.id), message.topic, Raw(message.payload))
+        if message is None:
+            return None
+        return Taken(str(message.id), message.topic, Raw(message.payload))
 
     def apply(self, said: Said) -> MoveAnswer:
         asked = Move(
@@ -57,5 +59,5 @@ class NodeMailbox:
 
     def begin_again(self) -> None:
         with self._lock:
-            if self._is_live():
-                delivery.begin_again(self._node.state, self._job_id)
+            if (job := self._node.state.tables.jobs.get(self._job_id)) is not None:
+                delivery.begin_again(self._node.state, job)

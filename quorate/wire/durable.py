@@ -62,8 +62,9 @@ class Move(Request):
     function, and the job ends when an attempt fails with the error type `cancelled`.
 
     `receive` is a `wait` for a message whose topic is among `events`. `reply` and `reject` answer
-    the message whose id is `wait`, with `value`, and `give_back` makes it unread again. `publish`
-    sets the state that `events` names to `value`. After `close_mailbox` messages are refused."""
+    the message whose id is `wait`, with `value`, and `give_back` makes it unread again if this
+    attempt ends the job or begins again. `publish` sets the state that `events` names to `value`.
+    After `close_mailbox` messages are refused."""
 
     job_id: JobId
     attempt: AttemptNumber

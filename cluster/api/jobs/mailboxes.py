@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from aiohttp import web
 from msgspec import Meta, Raw
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, replace
 
 from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import Services
@@ -224,7 +224,7 @@ async def _answer(call: Call[Any, SendQuery], command: SendMessage, result: Resu
     headers = {"Location": f"/v1/jobs/{job_id}/messages/{message_id}"}
     if result.replayed:
         headers |= REPLAYED
-    return respond(wire.SentMessage(*astuple(view), is_new_job=result.count > 0), 201, headers)
+    return respond(wire.SentMessage(**asdict(view), is_new_job=result.count > 0), 201, headers)
 
 
 def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> ProblemError:
@@ -386,7 +386,7 @@ async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
     waits = filter(is_receive, () if function is None else function.waits)
     topics = sorted({name.removeprefix(MAILBOX) for wait in waits for name in wait.events})
     state = [_state(each, is_live=is_live) for _, each in sorted(box.published.items())]
-    is_open = is_live and not box.is_closed
+    is_open = is_live and not box.is_closed and not (function and function.cancellation())
     return wire.MailboxView(str(job_id), is_open, len(box.unread), len(box.received), topics, state)
 
 

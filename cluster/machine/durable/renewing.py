@@ -21,7 +21,7 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, ())
-    delivery.begin_again(state, job.id)
+    delivery.begin_again(state, job)
     row.restarts, row.away = row.restarts + 1, 0
     job.payload, job.failures = payload, 0
     step_aside(state, job, state.now_ms, effects)

@@ -108,10 +108,17 @@ def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> R
     if isinstance(move, Publish):
         return _publish(state, job, move, effects)
     if isinstance(move, GiveBack):
-        state.tables.mailboxes.give_back(job.id, [move.message_id])
+        _note_unclaimed(state, job, move.message_id)
     else:
         open_mailbox(state, job.id, job.kind.spec.queue).is_closed = True
     return 0
+
+
+def _note_unclaimed(state: State, job: Job, message_id: int) -> None:
+    box = mailbox_of(state, job.id)
+    if box is not None and message_id in box.received:
+        earlier = box.unclaimed if box.unclaimed_attempt == job.attempt else ()
+        box.unclaimed, box.unclaimed_attempt = tuple(sorted({*earlier, message_id})), job.attempt
 
 
 def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | int:
@@ -144,12 +151,13 @@ def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejecte
     return 0
 
 
-def begin_again(state: State, job_id: int) -> None:
+def begin_again(state: State, job: Job) -> None:
     """The function has no records any more, so no retry can ask for its received messages. Unread
     messages and the published state stay, and the mailbox is open again."""
-    box = mailbox_of(state, job_id)
+    box = mailbox_of(state, job.id)
     if box is None:
         return
+    state.tables.mailboxes.release_unclaimed(box, job.attempt)
     box.is_closed = False
     for message in [each for each in box.received.values() if not _is_awaited(state, each)]:
         del box.received[message.id]

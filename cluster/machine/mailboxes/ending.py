@@ -20,6 +20,8 @@ HEAR_AT_ONCE.add(WATCHER)
 def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
     """A dead letter keeps its mailbox for a retry."""
     if finished.job.state != lifecycle.FAILED:
+        table = state.tables.mailboxes
+        table.release_unclaimed(table.by_job[watcher.id], finished.job.attempt)
         retire(state, watcher.id)
 
 

@@ -61,7 +61,8 @@ NOUN = Noun(
     refusals={
         Rejected.MAILBOX_CLOSED: (
             "mailbox_closed",
-            "The function has closed its mailbox, so the message was not stored.",
+            "The function has closed its mailbox, or is cleaning up after a cancellation. The "
+            "message was not stored.",
         ),
         Rejected.MAILBOX_FULL: ("mailbox_full", "The mailbox of this job is full."),
         Rejected.TOO_MANY_STATES: (

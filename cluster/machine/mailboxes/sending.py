@@ -7,6 +7,7 @@ from cluster.machine.base.shares import prefix_owner
 from cluster.machine.base.steps import at_once
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
+from cluster.machine.jobs.ending.unfinished import cancelled_for
 from cluster.machine.jobs.keys.unique import find_request, remember_request
 from cluster.machine.jobs.links.linking import submit_linked
 from cluster.machine.jobs.links.requests import SubmitLinked
@@ -76,7 +77,7 @@ def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | Non
     if prefix_owner(job.kind.spec.queue) != prefix_owner(queue):
         return Rejected.STALE_VERSION  # The payload may be encrypted for another tenant.
     box = mailbox_of(state, job_id)
-    if box is not None and box.is_closed:
+    if (box is not None and box.is_closed) or cancelled_for(state, job) is not None:
         return Rejected.MAILBOX_CLOSED
     if box is not None and len(box.unread) >= limits.UNREAD_MAX:
         return Rejected.MAILBOX_FULL

@@ -72,6 +72,10 @@ class Mailbox(Struct, array_like=True, gc=False):
     queue. `is_closed`: the function takes no more messages. `expires_ms` is 0 until the job is
     over and no dead letter. An undo can bring such a job back; see `delivery.mailbox_of`.
 
+    `unclaimed` are the messages that reached only cancelled receives of `unclaimed_attempt`. They
+    become unread when that attempt ends the job or begins again. Any earlier, a replay could find
+    them both in its records and in the mailbox.
+
     Invariant: `unread` is ordered by id."""
 
     job_id: int
@@ -83,6 +87,8 @@ class Mailbox(Struct, array_like=True, gc=False):
     is_closed: bool = False
     expires_ms: int = 0
     size: int = ROW_BYTES
+    unclaimed: tuple[int, ...] = ()
+    unclaimed_attempt: int = 0
 
     def find(self, message_id: int) -> Message | None:
         return self.unread.get(message_id) or self.received.get(message_id)
@@ -172,6 +178,12 @@ class Mailboxes:
         self.give_back(job_id, [each.heard for each in gone if each.event.startswith(MAILBOX)])
         if any(each.kind == COMPLETED for each in gone):
             box.is_closed = False  # The step that closed it may be among them.
+
+    def release_unclaimed(self, box: Mailbox, attempt: int) -> None:
+        """This attempt has dropped the function's records, by ending or by beginning again."""
+        unclaimed, box.unclaimed = box.unclaimed, ()
+        if attempt == box.unclaimed_attempt:
+            self.give_back(box.job_id, unclaimed)
 
     def give_back(self, job_id: int, message_ids: Sequence[int]) -> None:
         """The function has forgotten that it received these messages, so they are unread again."""

@@ -87,6 +87,26 @@ async def test_the_undo_of_a_retry_from_a_step_delivers_nothing_twice(tenants: T
     assert (await tenants.get("red", f"{path}/mailbox"))["unread"] == 0
 
 
+async def test_a_function_that_cleans_up_takes_no_messages(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    assert await moves(tenants, job_id, {"kind": "clean_up"}, first=2) == [""]
+    assert (await tenants("red", "POST", f"/v1/jobs/{job_id}/cancel", {})).json[
+        "status"
+    ] == "running"
+    assert (await tenants("red", "POST", "/v1/messages", {"job": JOB})).code == "mailbox_closed"
+    assert not (await tenants.get("red", f"/v1/jobs/{job_id}/mailbox"))["is_open"]
+
+
+async def test_a_message_is_given_back_only_with_its_record(tenants: Tenants) -> None:
+    """If the worker is lost before it begins again, the next attempt finds the record."""
+    job_id, message_id = await running(tenants)
+    path, give_back = f"/v1/jobs/{job_id}/mailbox", {"kind": "give_back", "wait": int(message_id)}
+    assert await moves(tenants, job_id, give_back, first=2) == [""]
+    assert (await tenants.get("red", path))["unread"] == 0
+    assert await moves(tenants, job_id, {"kind": "again"}, first=3) == [""]
+    assert (await tenants.get("red", path))["unread"] == 1
+
+
 async def test_a_full_mailbox_refuses_senders_but_takes_replies(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
