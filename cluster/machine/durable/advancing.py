@@ -88,6 +88,8 @@ def _advance(
         code = _save(state, table, job, row, move)
     elif isinstance(move, MailboxMove):
         code = delivery.apply_move(state, job, move, effects)
+        if not code:
+            table.by_job[job.id] = row  # It remembers the number of this move.
     else:
         code = _book(state, job, row, move, effects)
     if not code:
