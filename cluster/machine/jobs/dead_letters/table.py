@@ -16,6 +16,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.base.records import lists_by_weight
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.steps import in_steps
 from cluster.machine.durable.repeating import REFUSE, repeat, why_not_repeated
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.releases import ask_release
@@ -234,8 +235,12 @@ def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
     return replace(letter, job=job, finished_ms=shift.past(letter.finished_ms))
 
 
-@reduces(RetryJobs)
 @reduces(RetryFunctions)
+def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> Steps[Result]:
+    return (yield from in_steps(retry_jobs(state, command, effects)))
+
+
+@reduces(RetryJobs)
 def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.writes_to = command.undo_id
