@@ -259,7 +259,8 @@ class FastLine:
     def _close_idle(self) -> None:
         """Also the connections of a client that nobody has closed."""
         self._look, loop = None, asyncio.get_running_loop()
-        while self._idle and self._idle[0].used_at + IDLE_SECONDS <= loop.time():
+        now = loop.time() + 0.001  # A timer may fire a rounding error early, again and again.
+        while self._idle and self._idle[0].used_at + IDLE_SECONDS <= now:
             self._idle.pop(0).close()
         if self._idle:
             self._look = loop.call_at(self._idle[0].used_at + IDLE_SECONDS, self._close_idle)
