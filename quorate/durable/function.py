@@ -49,6 +49,7 @@ REFUSED_SECONDS = 0.1  # until a function that is over here hears so: it may ask
 SECONDS_MIN = 0.001  # of a wait that has an end
 NUMBERS = 1_000_000  # waits of one attempt
 CLOCK_SECONDS = 0.005  # by which the clocks of node and worker may disagree about a sleep
+EARLY_SECONDS = 1e-5  # by which rounding may make a timer fire early
 STUCK_SECONDS = 0.1  # until the first check whether anything will cut a replayed call off again
 STUCK_SECONDS_MAX = 5.0
 CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
@@ -1032,7 +1033,7 @@ class Function:
         key = call.key
         while (found := self._past.saved.pop(key, None)) is None:
             await self.waits.until(due, key)
-            if key in self._past.saved or self.store.time() < due:
+            if key in self._past.saved or self.store.time() + EARLY_SECONDS < due:
                 continue
             answer = await self.say(Said("missed", key, began=self.known, wait=call.wait))
             if answer.code != "news":
