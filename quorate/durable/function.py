@@ -89,6 +89,7 @@ class Function:
         self._deciding: asyncio.Task[None] | None = None  # Saves them.
         # By its key, each timer of a task that awaits open calls, with those calls.
         self._timed: dict[object, tuple[timers.Timer, dict[_Call, None]]] = {}
+        self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
         self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
@@ -357,6 +358,10 @@ class Function:
         assert call.task is not None
         awaiters = timers.with_awaiters(call.task)[1:]
         call.awaiters.update(awaiters)
+        if self._context.main_task in (call.task, *awaiters):
+            self._detached.pop(call, None)
+        else:
+            self._detached[call] = None
         for timer in self.timers.of_tasks(awaiters):
             calls = self._timed.setdefault(timer.key, (timer, {}))[1]
             if call not in calls:
@@ -365,6 +370,9 @@ class Function:
         return awaiters
 
     def _forget_timers(self, call: _Call) -> None:
+        # The code that has made this call may await another one by now, under the same timers.
+        for other in [*self._detached]:
+            self._find_timers(other)
         for timer in call.timers:
             calls = self._timed.get(timer.key, (timer, {}))[1]
             calls.pop(call, None)
@@ -373,9 +381,9 @@ class Function:
 
     def _task_awaited(self, task: asyncio.Task[Any]) -> None:
         """The code may wait for open calls under a new timer. It is suspended a turn later."""
-        if self._open:
+        if self._open and not task.get_loop().is_closed():
             if not self._awaited:
-                asyncio.get_running_loop().call_soon(self._find_new_timers, context=Variables())
+                task.get_loop().call_soon(self._find_new_timers, context=Variables())
             self._awaited.add(task)
 
     def _find_new_timers(self) -> None:
@@ -555,15 +563,33 @@ class Function:
     @property
     def needs_finish(self) -> bool:
         """Whether `finish` would do anything."""
-        return self.is_unfinished or bool(self._receives)
+        return self.is_unfinished or bool(self._receives) or self._context.is_cleaning_up
 
     async def finish(
         self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
     ) -> None:
         """The function has returned, or has raised `error`."""
+        if self._context.is_cleaning_up:
+            with suppress(asyncio.CancelledError):  # The attempt is stopped, or leaves its worker.
+                await self._clean_up_branches()
         await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
         if (error is None or isinstance(error, BeginAgain)) and not gives_up():
             await self._give_back_messages()
+
+    async def _clean_up_branches(self) -> None:
+        """`gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of
+        its tasks. So the branches that are left are cancelled here, and get time to clean up."""
+        if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
+            task.uncancel()
+        while self._context.is_cleaning_up:
+            await turns(TURNS_MAX)
+            branches = {call.runner: call for call in self._open if call.runner is not None}
+            if not branches:
+                return
+            for branch, call in branches.items():
+                if not (call.is_clean_up or branch.cancelling()):
+                    call.cancel_once()
+            await asyncio.wait(branches)
 
     async def _finish_steps(self, *, has_failed: bool, gives_up: Callable[[], bool]) -> None:
         """The function has returned or raised. Returns when its steps have ended and their results
@@ -1102,6 +1128,7 @@ class _Call:
         function = self._function
         del function._open[self]
         function._sleeps.pop(self, None)
+        function._detached.pop(self, None)
         if kind is GeneratorExit:
             return
         if self._ended is not None:

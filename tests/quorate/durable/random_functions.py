@@ -567,6 +567,7 @@ class Judge:
         for entry in self._entries:
             has_released = has_released or entry.name == f"{name} release"
             is_inside = entry.name.partition(" ")[0] in inside and entry.name not in self._calls
+            is_inside = is_inside and not entry.name.endswith(("release", "refund"))
             if has_released and is_inside and entry.what == "began":
                 self.faults.append(f"{entry.name} began after {name} was released")
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.machine.base.levels import ISOLATION
-from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, Worker
+from quorate import BeginAgain, Client, Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.durable import clean_up
 from quorate.testing import local_node, simulated
 
@@ -134,6 +134,60 @@ async def test_a_worker_that_stops_runs_no_clean_up(task: str, where: str) -> No
         worker.stop()
         await job.result()
     assert done == ["reserve", "ship", "release", "refund"]
+
+
+@pytest.mark.parametrize("how", ["gather", "wait"])
+async def test_every_parallel_branch_cleans_up(how: str) -> None:
+    app, done = Scheduler(), list[int]()
+
+    async def book(ctx: Context, hours: int) -> None:
+        try:
+            await ctx.sleep(("trip", hours), "9d")
+        finally:
+            await ctx.sleep(("settle", hours), f"{hours}h")
+            await ctx.run(("refund", hours), done.append, hours)
+
+    @app.task(timeout="1d")
+    async def trip(ctx: Context) -> None:
+        branches = [asyncio.create_task(book(ctx, hours)) for hours in (1, 2, 3)]
+        await (asyncio.gather(*branches) if how == "gather" else asyncio.wait(branches))
+
+    async with simulated(app, nodes=1) as world:
+        job = await trip.submit()
+        await world.run("10m")
+        await job.cancel()
+        await world.run("150m")
+        for worker in [*world.cluster.workers.values()]:
+            world.cluster.kill_worker(worker)
+        await world.settle("1d")
+    assert done == [1, 2, 3] and [each.status for each in world.jobs] == ["cancelled"]
+
+
+async def test_a_function_of_an_encrypted_tenant_cleans_up() -> None:
+    done, is_waiting = list[str](), asyncio.Event()
+    async with local_node(encryption_key=f"red={'ab' * 32}") as url:
+        async with Client(url) as anybody:
+            first = await anybody.access.init(grace=0)
+        app = Scheduler(url, key=first.key)
+        await app.client.access.encrypt("red")
+        red = Client(url, key=(await app.client.access.create("a", "admin", tenant="red")).key)
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            try:
+                await ctx.run("reserve", is_waiting.set)
+                await ctx.sleep("long", "9d")
+            finally:
+                await ctx.run("release", done.append, "release")
+
+        async with red, Worker(app, queues=["red.default"]):
+            job = await red.submit("order")
+            await is_waiting.wait()
+            await job.cancel()
+            assert (await job.wait(30)).status == "cancelled"
+            assert "(cancelled)" in [step.name for step in await red.jobs.steps(job.id)]
+        await app.close()
+    assert done == ["release"]
 
 
 async def test_a_function_without_clean_up_is_cancelled_at_once() -> None:
