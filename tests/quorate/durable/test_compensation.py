@@ -106,3 +106,25 @@ async def test_a_retry_after_a_saga_is_refused_until_it_says_how(
             assert await app.handle(job.id).result(20) == "booked"
             assert done[4:] == ["flight", "hotel"]
         await app.close()
+
+
+async def test_a_workflow_does_not_retry_a_function_past_its_compensation() -> None:
+    async with local_node() as url:
+        app = Scheduler(url)
+        await app.client.upgrade()
+
+        @app.task(max_retries=0)
+        async def trip(ctx: Context) -> None:
+            try:
+                await ctx.run("hotel", int, "full")
+            finally:
+                await ctx.run("cancel flight", int)
+
+        async with Worker(app):
+            flow = await app.client.transport.json(
+                "POST", "/v1/workflows", {"name": "w", "steps": [{"id": "trip", "name": "trip"}]}
+            )
+            await app.client.transport.json("GET", f"/v1/workflows/{flow['id']}?wait=20")
+            with pytest.raises(QuorateError, match="--from STEP"):
+                await app.client.workflows.retry(flow["id"])
+        await app.close()
