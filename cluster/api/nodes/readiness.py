@@ -56,13 +56,11 @@ def _caught_up(services: Services) -> str:
 
 
 def _first_key_known(services: Services) -> str:
-    """Until then, the node refuses every request that needs a key."""
-    if views.opening(services.raft.state) is not None:
+    """Until then, the node refuses every request that needs a key. A follower counts as ready all
+    the same: its leader may not have the setting yet, and a rolling restart has to get that far."""
+    if views.opening(services.raft.state) is not None or not services.raft.is_leader:
         return ""
-    return (
-        "the key in access_key_file is not stored in the cluster yet; the leader stores it if the "
-        "leader has that setting too"
-    )
+    return "the key in access_key_file is not stored in the cluster yet"
 
 
 def _disk_takes_writes(services: Services) -> str:
