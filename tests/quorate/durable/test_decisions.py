@@ -140,6 +140,43 @@ async def test_a_stall_during_a_replay_does_not_expire_a_timeout() -> None:
         assert await (await order.submit()).result() == "in time"
 
 
+@pytest.mark.parametrize("cancels", [True, False])
+async def test_a_sleep_that_lost_because_of_a_stall_loses_again(cancels: bool) -> None:
+    """The worker counts the sleep from the node's answer, which the stall delays by a second."""
+    app, done = Scheduler(), list[str]()
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.run("first", int)
+        limit = asyncio.create_task(ctx.sleep("limit", "2s"))
+        work = asyncio.create_task(ctx.run("work", asyncio.sleep, 2.3))
+        if ctx.attempt == 1:
+            asyncio.get_running_loop().call_later(0.0001, time.sleep, 1)
+        winners, losers = await asyncio.wait([limit, work], return_when=asyncio.FIRST_COMPLETED)
+        for task in losers if cancels else ():
+            task.cancel()
+        branch = "ship" if work in winners else "refund"
+        await ctx.run(branch, done.append, branch)
+        await ctx.sleep("rest", "1h")
+
+    async with simulated(app, nodes=1):
+        await (await order.submit()).result()
+    assert len(done) == 1
+
+
+async def test_a_function_with_a_timeout_survives_interruptions() -> None:
+    app = Scheduler()
+
+    @app.task()
+    async def order(ctx: Context) -> str:
+        try:
+            return await asyncio.wait_for(ctx.run("slow", asyncio.sleep, 60, "shipped"), 0.01)
+        except TimeoutError:
+            return await ctx.run("refund", str, "refunded")
+
+    assert await survives_interruptions(order) == "refunded"
+
+
 async def test_a_cancelled_wait_passes_its_event_on() -> None:
     """Temporal's `sleep_for_days`: the sleep ends during a deploy, and then `stop` comes."""
     mails = list[int]()
