@@ -88,7 +88,9 @@ def test_what_is_cancelled_and_undone_is_as_before() -> None:
         codes = undo_all(state, undo_id)
         after = facts(state)
         back = {job_id: told for job_id, told in before.items() if not codes.get(job_id, 1)}
-        assert {job_id: after[job_id] for job_id in back} == back, seed
+        # A job does not wait for a predecessor that could not come back.
+        same = {i: told for i, told in back.items() if not any(map(codes.get, told[11]))}
+        assert {job_id: after[job_id] for job_id in same} == same, seed
         cancelled, kept = cancelled + len(before), kept + len(back)
     assert kept > cancelled * 0.95 > 100
 
