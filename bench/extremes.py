@@ -306,6 +306,14 @@ ROWS: Rows = {
         Body("as many as may be", {"attempt": 1, "pieces": [0] * 10_000})
     ),
     "GET /v1/jobs/{job_id}/steps": PLAIN,
+    **{f"GET /v1/jobs/{{job_id}}/{part}": PLAIN
+       for part in ("mailbox", "messages/{message_id}", "state/{name}")},
+    **{f"GET /v1/{path}": _gets("limit=500")
+       for path in ("jobs/{job_id}/messages", "messages/undelivered")},
+    "POST /v1/jobs/{job_id}/messages": _bodies(Body("a deep one", {"payload": json.loads(DEEP)})),
+    "POST /v1/messages": _bodies(Body("with a large job", {
+        "payload": json.loads(DEEP), "job": {**full_job(), "unique_key": "mailbox"},
+    })),
     "POST /v1/steps": _bodies(Body("as many as may be", {"moves": [
         {"job_id": "1", "attempt": 1, "number": n, "kind": "completed", "name": text(n, 900)}
         for n in range(1_000)

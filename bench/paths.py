@@ -15,6 +15,7 @@ PARAMETERS = {
     "{worker_id}": "w1", "{member_id}": "nobody:1", "{key_id}": "k1",
     "{key}": "customer", "{value}": "1", "{workflow_id}": "1", "{file}": "swagger-ui-bundle.js",
     "{secret}": "s", "{ending}": "start", "{link}": "l", "{question_id}": "1",
+    "{message_id}": "1",
 }  # fmt: skip
 HOLDS_ON_TO = {
     "DELETE /v1/schedules/{schedule_id}",
