@@ -90,6 +90,8 @@ class StepOutbox:
         ready, self._ready = self._ready, {}
         says, items, size = list[Saying](), list[Item](), 0
         for store in ready:
+            if store.is_busy:  # A request has taken its moves since. Its answer wakes it again.
+                continue
             while store.waiting and (item := _item(store)) is not None:
                 says.append(store.take())
                 items.append(item)

@@ -173,7 +173,8 @@ class StepLink:
     def _begin(self) -> None:
         self._is_due = False
         while self._ready and len(self._requests) < REQUESTS_MAX:
-            self.ask_again(self._take())
+            if says := self._take():
+                self.ask_again(says)
 
     def ask_again(self, says: list[Saying]) -> None:
         """What may have been said before keeps its number."""
@@ -192,6 +193,9 @@ class StepLink:
         while self._ready and len(says) < MOVES_MAX and size < BYTES_MAX:
             store = next(iter(self._ready))
             del self._ready[store]
+            # The node takes a move that a later one has overtaken for a repetition, and drops it.
+            if store.is_busy:
+                continue
             while store.waiting and len(says) < MOVES_MAX and (size < BYTES_MAX or not says):
                 says.append(store.take())
                 value = says[-1].said.value

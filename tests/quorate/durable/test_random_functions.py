@@ -141,7 +141,7 @@ async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
     return report and f"seed {seed}:\n{report}"
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 1197])
 async def test_random_functions_under_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await run_world(seed, monkeypatch) == ""
 

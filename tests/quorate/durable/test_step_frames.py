@@ -110,3 +110,18 @@ async def test_who_begins_asks_by_a_frame_and_else_by_a_request() -> None:
     assert await begin(answers=None) == [False] * 3
     assert (await stores[0].read(0)).created_at is None
     assert not cluster.outbox.is_owed
+
+
+async def test_a_frame_does_not_overtake_a_request_of_the_same_function() -> None:
+    """The node would take the request's moves for repetitions, and confirm them unsaved."""
+    cluster = Stream()
+    store = cluster.link.store_of((1, 1))
+    answers = [store.say(said("a", "slept"))]
+    assert cluster.frames() == []
+    answers.append(store.say(said("b")))
+    await asyncio.sleep(0)  # A request takes both.
+    assert store.is_busy
+    store.say(said("c"))
+    assert cluster.frames() == []
+    await asyncio.gather(*answers)
+    assert cluster.frames() == [[(1, 3, "c")]]
