@@ -1,0 +1,40 @@
+"""How long the state machine keeps a mailbox, and from which feature level on."""
+
+from __future__ import annotations
+
+import pytest
+from machine_undo import begun, tell
+
+from cluster.machine import commands as c
+from cluster.machine import snapshot
+from cluster.machine.levels import ISOLATION
+from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.table import ENDED_KEPT_MS
+from cluster.machine.model import JobSpec
+from cluster.machine.results import Rejected
+from cluster.machine.state import State
+
+SUBMIT = c.SubmitJobs([c.JobGroup(JobSpec("chat"), [b"{}"] * 3)])
+SEND = SendMessage(2, "default", "topic", b"1")
+
+
+def test_an_older_level_takes_no_message() -> None:
+    state = State()
+    assert tell(state, c.RaiseLevel(ISOLATION - 1), SUBMIT, SEND)[-1] == Rejected.UNDECODABLE
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_mailbox_goes_three_days_after_its_job(fails: bool) -> None:
+    state = begun()
+    tell(state, SUBMIT, SEND)
+    if fails:
+        tell(state, c.AssignJobs(1, [2]), c.FailJobs(1, [c.JobFailure(2, 1, "E", "broke", 0)]))
+        tell(state, later_ms=2 * ENDED_KEPT_MS)
+        assert state.tables.mailboxes.by_job[2].unread, "a dead letter keeps its messages"
+    tell(state, c.PurgeDead([2]) if fails else c.CancelJobs([1, 2, 3], "no more"))
+    state = snapshot.load([b"".join(snapshot.dump(state))])
+    assert tell(state, SEND, later_ms=ENDED_KEPT_MS - 1) == [Rejected.FINISHED]
+    assert state.tables.mailboxes.by_job[2].unread
+    tell(state, later_ms=2_000)
+    assert not state.tables.mailboxes
+    assert not state.tables.watched
