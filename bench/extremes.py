@@ -222,6 +222,13 @@ ROWS: Rows = {
         Ask("a full queue", "POST", "/v1/queues/default/purge")
     ],
     "GET /v1/tasks": PLAIN,
+    "POST /v1/tasks": _bodies(
+        Body(
+            "many tasks",
+            {"queues": ["wide"], "tasks": {text(n): {"max_retries": 9} for n in range(100)}},
+        )
+    ),
+    "DELETE /v1/tasks/{name}/options": PLAIN,
     "GET /v1/tasks/{name}": PLAIN,
     "POST /v1/tasks/{name}/pause": _bodies(Body("a note", {"note": "x" * 1000})),
     "POST /v1/tasks/{name}/resume": EMPTY,

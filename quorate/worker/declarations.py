@@ -123,7 +123,7 @@ class Declarer:
         except QuorateError as error:
             if not self.has_options:
                 return 0.0
-            if error.code not in NOT_UPGRADED:
+            if error.code not in NOT_UPGRADED and error.status != 404:
                 logger.error("the options of the tasks were not stored: %s", error)
                 return 0.0
             if not self.tried.is_set():

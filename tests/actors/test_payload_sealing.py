@@ -13,6 +13,7 @@ from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
+from cluster.machine.declarations import PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.records import AdvanceFunctions
 from cluster.machine.hooks import PutHook
@@ -29,7 +30,7 @@ SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # Their results are called values, and what templates say content.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
 # These carry definitions of jobs, secrets and messages.
-OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel}
+OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel, PutDeclaration}
 
 
 def fields(kind: Any, seen: set[type]) -> Iterator[str]:

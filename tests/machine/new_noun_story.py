@@ -87,7 +87,7 @@ def main() -> None:
         owner_of=lambda name: name.partition(".")[0],
         sealing=lambda queue: Envelopes("red", b"k" * 64) if queue == "red." else None,
     )
-    sealer = Sealer(cast(Any, SimpleNamespace(state=state)))
+    sealer = Sealer(cast(Any, SimpleNamespace(state=state, feature_level=state.level)))
     sealer.data_keys = keys
     closed: Any = sealer.command(PutSnippet(Snippet("red.a", "hi"), 7))
     assert (closed.row.name, closed.expected_version) == ("red.a", 7)

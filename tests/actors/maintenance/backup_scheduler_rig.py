@@ -91,6 +91,9 @@ class FakeHistory:
     async def list(self, **which: Any) -> list[Any]:
         return []
 
+    async def search(self, query: Any) -> Any:
+        return []
+
 
 class Rig:
     """A backup scheduler that makes one turn when the test says so."""

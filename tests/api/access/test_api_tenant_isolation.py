@@ -173,6 +173,10 @@ async def test_names_of_others_are_like_names_of_nobody(
         body = rng.choice([BODIES.get(name), *MORE.get(name, [])])
         if name == "POST /v1/jobs" and body == BODIES[name]:
             body = {"name": "t", "unique_key": "KEY"}  # the same one twice is no news of others
+        if name == "POST /v1/messages" and body == BODIES[name]:
+            body = {"job": {"name": "t", "unique_key": "KEY"}}
+        if name == "POST /v1/tasks":
+            body = {"queues": ["QUEUE"], "tasks": BODIES[name]["tasks"]}
         place = BY_NOUN.get(path.split("/")[2], "NAME")
         answers = []
         for names in (owned[victim], nobodys[victim]):

@@ -37,6 +37,11 @@ def _short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", PIECE)
 
 
+def _given(job: object) -> dict[str, object]:
+    values = {name: getattr(job, name) for name in JobRequest.__struct_fields__}
+    return {name: value for name, value in values.items() if value is not msgspec.UNSET}
+
+
 def read(body: bytes, kind: str = JSON) -> object:
     """All jobs and mistakes in a form that can be compared, or why there are none."""
     try:
@@ -46,7 +51,7 @@ def read(body: bytes, kind: str = JSON) -> object:
     told = [
         (each.code, each.detail, each.pointer)
         if isinstance(each, ProblemError)
-        else msgspec.json.encode([getattr(each, name) for name in JobRequest.__struct_fields__])
+        else msgspec.json.encode(_given(each))
         for each in items
     ]
     return told, pointer
