@@ -61,6 +61,13 @@ def test_jobs_that_are_due_in_a_moment_do_not_wait_now() -> None:
     assert (queue.waiting, queue.most) == (3, 1_004)
 
 
+def test_runs_of_a_schedule_that_have_not_fired_do_not_wait_now() -> None:
+    tick = PutSchedule("tick", JobSpec("send", "mail"), b"1", "", 3_000, NOW_MS + 3_000)
+    state = state_of(tick, SubmitJobs([JobGroup(JobSpec("misspelt", "mail"), [b"1"])]))
+    (queue,) = told(state).queues
+    assert queue.waiting == 1
+
+
 def test_a_workflow_that_is_being_undone_is_not_said_to_end_now() -> None:
     state = state_of(SubmitWorkflow("order", (StepPlan("pay", JobSpec("send", "etl"), (b"1",)),)))
     (flow,) = state.tables.workflows.by_id.values()

@@ -37,7 +37,8 @@ class Sight(Struct):
     how many came and were expected. `unknown`: tasks whose run times nobody knows, by queue.
     `steady`: queues of which nobody knows how many jobs will come, though some always do.
     `doubts_ms`: from when on nobody knows the workers of a pool. `few`: how many runs are known
-    of a queue and task, where that is too few to rely on."""
+    of a queue and task, where that is too few to rely on. `waiting`: the jobs that exist and are
+    due, by queue."""
 
     outlook: Outlook
     named: list[Named]
@@ -49,6 +50,7 @@ class Sight(Struct):
     steady: set[str]
     doubts_ms: dict[int, float]
     few: dict[tuple[str, str], int]
+    waiting: Counter[str]
 
 
 class _Reader:
@@ -82,6 +84,7 @@ class _Reader:
         self._turns = tables.turns.by_job
         self._mix = Mix()
         self.lots: list[Lot] = []
+        self.due: Counter[str] = Counter()
         self.later: dict[str, dict[float, int]] = {}
 
     def read(self, priorities: Mapping[Lane, int], traces: Traces) -> None:
@@ -210,6 +213,8 @@ class _Reader:
                 self._come(spec.lane, due_ms, jobs)
                 later = self.later.setdefault(spec.lane[0], {})
                 later[due_ms] = later.get(due_ms, 0) + jobs
+            else:
+                self.due[spec.lane[0]] += jobs
         busy, found = Counter[int](), list[Running]()
         for job, apart in self._running:
             if id(job.kind) in self._left_out:
@@ -337,5 +342,5 @@ def look(
     unlike = dict(usual.arrivals.unlike()) if knows_day else {}
     return Sight(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
-        set() if knows_day else reader.steady(), force.doubts_ms, kinds.few,
+        set() if knows_day else reader.steady(), force.doubts_ms, kinds.few, reader.due,
     )  # fmt: skip

@@ -109,7 +109,7 @@ def _queue(
     growth = (waits[-1] - waits[-1 - back]) / (hours * back / (len(waits) - 1))
     held = course.held.most_common(1)
     told = QueueTold(
-        name, course.began,
+        name, sight.waiting[name],
         None if course.empty_ms is None else now_ms + course.empty_ms,
         course.most, now_ms + course.most_ms, waits, growth if waits[-1] else 0.0,
         held[0][0] if held and course.most else "",
