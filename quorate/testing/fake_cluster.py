@@ -2,7 +2,7 @@
 
 The client's requests go to a `MemoryNode`. After each request, the caller acts as the worker: it
 asks the node for one job at a time, runs it and reports the result, until no job is left. A job
-that is submitted by another job runs inside that call to `submit`.
+that is submitted by another job runs inside that call to `submit`, up to `NESTED_MAX` jobs deep.
 
 Durable functions are the exception. Their steps, waits and questions stay in memory (`running.py`),
 and the node sees a waiting function as a postponed job.
@@ -14,6 +14,7 @@ import asyncio
 import logging
 import os
 import re
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 POLL_SECONDS = 0.01  # while another thread or asyncio task of the test does something
+NESTED_MAX = 20  # attempts inside each other; each takes a dozen or more frames of the stack
 BYTES_MAX = 64 << 20  # the highest limit that a node takes for payloads and outputs
 OUTPUT_BYTES_DEFAULT = 64 << 10
 # The other resources need real workers, real time or several nodes.
@@ -598,7 +600,10 @@ class FakeCluster:
     def _first_id(self) -> int:
         """Inside a job, only jobs that are newer than its attempt run, unless the job waits for
         another one. Otherwise a batch of jobs that each submit a job would run inside each other,
-        and overflow the stack."""
+        and overflow the stack. For the same reason, the innermost job of a long chain runs no job
+        at all: its successor runs when it has ended."""
+        if len(_INSIDE.get()) >= NESTED_MAX:
+            return sys.maxsize
         return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
 
     def _take(self, first_id: int, *, skips: bool) -> Assignment | None:

@@ -61,6 +61,24 @@ def without_loop() -> Iterator[None]:
         asyncio._set_running_loop(loop)
 
 
+class Exited(Exception):
+    """Carries the SystemExit of an async function, which would stop the test's event loop."""
+
+
+def ends_test(error: BaseException) -> bool:
+    """Whether an exception is meant for the test and not for the job: Ctrl-C, the cancellation of
+    the caller, or `pytest.fail` and its relatives."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(ends_test, error.exceptions))
+    if isinstance(error, asyncio.CancelledError):
+        caller = asyncio.current_task() if has_loop() else None
+        return caller is not None and caller.cancelling() > 0
+    if isinstance(error, Exception):
+        return False
+    is_of_pytest = any(kind.__module__.startswith("_pytest") for kind in type(error).__mro__)
+    return is_of_pytest or isinstance(error, KeyboardInterrupt | GeneratorExit)
+
+
 class Completed(NamedTuple):
     output: bytes
     log: str | None
@@ -161,12 +179,16 @@ class Run:
             return self._postpone(context, again)
         except RetryLater as later:
             return self._postpone(context, later)
-        except Exception as error:
+        except BaseException as caught:
+            error = caught.args[0] if isinstance(caught, Exited) else caught
+            if ends_test(error):
+                raise
             is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
             is_final = is_final or (context.has_steps and context.function().has_raised(error))
             if trace := trace_of(error):
                 context.keep_log(trace)
-            kind, log = type_name(error), context.log_text()
+            kind = "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
+            log = context.log_text()
             return Failed(kind, text_of(error) or kind, not is_final, log, retry_after_ms(error))
 
     def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
@@ -263,6 +285,8 @@ async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any
     """Gives back the messages of cancelled receives, as a worker does."""
     try:
         return await work
+    except SystemExit as exiting:
+        raise Exited(exiting) from None
     finally:
         error = sys.exception()
         if context.has_steps and (error is None or isinstance(error, BeginAgain)):

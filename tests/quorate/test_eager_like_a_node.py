@@ -44,6 +44,13 @@ from quorate.testing import eager, local_node, submitted
 NO_PAUSE: Any = {"strategy": "fixed", "base_seconds": 0.001}
 
 
+class Abort(BaseException):
+    pass
+
+
+UNUSUAL = {"SystemExit": SystemExit, "cancelled": asyncio.CancelledError, "Abort": Abort}
+
+
 class Shop(NamedTuple):
     """An application, and the arguments of its jobs in the order in which they have run."""
 
@@ -77,6 +84,14 @@ def make_shop(nodes: str = "http://127.0.0.1:1") -> Shop:
         if ctx.attempt < 3:
             raise RetryLater(0)
         return ctx.failures
+
+    @app.task(retry=NO_PAUSE, max_retries=1)
+    async def leave(kind: str) -> None:
+        raise UNUSUAL[kind]
+
+    @app.task(retry=NO_PAUSE, max_retries=1)
+    def leave_thread(kind: str) -> None:
+        raise UNUSUAL[kind]
 
     @app.task()
     async def hang() -> None:
@@ -184,6 +199,21 @@ async def on(request: pytest.FixtureRequest) -> AsyncIterator[Backend]:
 
 async def endings(handles: list[Any]) -> list[str]:
     return [(await handle.wait(20)).status for handle in handles]
+
+
+@pytest.mark.parametrize("task", ["leave", "leave_thread"])
+async def test_any_exception_of_a_task_fails_only_its_job(on: Backend, task: str) -> None:
+    for kind in UNUSUAL:
+        job = await (await on.app.submit(task, kind)).wait(20)
+        assert (job.status, job.attempt, job.error_type.split(".")[-1]) == ("failed", 2, kind)
+
+
+async def test_a_job_joins_the_queue_when_its_lock_is_free(on: Backend) -> None:
+    async with on.held():
+        handles = [await on.note(n, locks=["a"]) for n in (1, 2)]
+        handles += [await on.note(3), await on.note(4, priority=6)]
+    await endings(handles)
+    assert on.ran == [1, 3, 2, 4]
 
 
 # -- keys ----------------------------------------------------------------------------------------
@@ -614,3 +644,38 @@ def test_submitted_follows_the_same_rules_without_running_anything() -> None:
     with submitted(app) as jobs:
         app.submit_sync("note", Secret("mail"))
     assert jobs[0].payload == Secret("mail")
+
+
+def test_a_long_chain_of_jobs_does_not_overflow_the_stack() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task()
+    def page(number: int) -> None:
+        if number < 120:
+            page.submit_sync(number + 1)
+
+    @app.task()
+    def total(number: int) -> int:
+        return number and number + total.submit_sync(number - 1).result()
+
+    with eager(app) as jobs:
+        page.submit_sync(1)
+        assert [job.status for job in jobs] == ["completed"] * 120
+        assert total.submit_sync(25).result() == 325
+
+
+async def test_what_ends_a_test_is_raised_out_of_submit() -> None:
+    app, _, fixed = make_shop()
+
+    @app.task()
+    def check() -> None:
+        pytest.fail("wrong")
+
+    with eager(app):
+        with pytest.raises(pytest.fail.Exception):
+            await check.submit()
+        submitting = asyncio.create_task(app.submit("hang"))
+        await fixed.wait()
+        submitting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await submitting
