@@ -51,6 +51,7 @@ from cluster.actors.workers.waking import telling_woken
 from cluster.api.http.tls import peer_context
 from cluster.api.nodes.peer_clock import PeerClockClient
 from cluster.api.nodes.peer_history import PeerHistoryClient
+from cluster.api.schedules.declaration_follower import DeclarationFollower
 from cluster.backup import BackupError
 from cluster.backup.places import Places, note
 from cluster.backup.source import Source
@@ -224,6 +225,7 @@ class Node:
                 Timekeeper(raft, proposer, clock, on_time.launch),
                 self.dispatcher,
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
+                DeclarationFollower(lambda: self.services),
                 Detector(raft, proposer, registry, clock, ttl_ms),
                 self.pruner,
                 self.step_pruner,

@@ -35,6 +35,7 @@ from cluster.api.jobs.intake import callback_of
 from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
+from cluster.api.schedules.declaration_follower import follow_at_once
 from cluster.machine.declarations import (
     DEFINITION_BYTES_MAX,
     Declaration,
@@ -103,6 +104,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
                 refused.append(wire.NotDeclared(task, problem.code, detail))
             else:
                 changed[task] = None
+    await follow_at_once(services, changed)
     return wire.DeclareAnswer([*changed], refused)
 
 

@@ -24,6 +24,7 @@ from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_texts, note_of, set_control
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Empty, Query, Routes
+from cluster.api.schedules.declaration_follower import follow_at_once
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.own_tasks import OF_TENANT, named
@@ -119,6 +120,7 @@ async def forget_task_options(call: Call[None, Query]) -> None:
     require_level(call.services.raft.feature_level, ISOLATION, "declared options of tasks need")
     tenant, _, task = task_of(call).rpartition(OF_TENANT)
     await propose(call.services, DeleteDeclaration(row_name(tenant, task)))
+    await follow_at_once(call.services, (task,))
 
 
 @routes.add(

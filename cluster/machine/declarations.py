@@ -54,21 +54,25 @@ class DeleteDeclaration(Delete, array_like=True, frozen=True, gc=False, tag=219)
 
 class Declarations(NamedRows[Declaration]):
     """`tasks` maps the names that pauses and limits use to the names of rows, so that one list can
-    show all three."""
+    show all three. `writes` is local to this replica, and only tells the leader that something has
+    changed."""
 
     section, row, rows_max = "declarations", Declaration, 10_000
 
     def __init__(self) -> None:
         super().__init__()
         self.tasks = Ordered[str, str]()
+        self.writes = 0
 
     def put(self, row: Any) -> None:
         super().put(row)
         self.tasks[_settings_name(row.name)] = row.name
+        self.writes += 1
 
     def drop(self, name: str) -> None:
         super().drop(name)
         self.tasks.pop(_settings_name(name), None)
+        self.writes += 1
 
 
 def declarations(state: State) -> Declarations:

@@ -46,6 +46,7 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     *((kind, "name") for kind in NAMED),
     *((kind, "reason") for kind in ("Missed", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")),
     ("ReplanSchedule", "reason"),
+    ("PutOpenSchedule", "reason"),
 }
 NO_TEXT = {("BlockEntry", "ends"), ("BlockEntry", "gone"), ("MixedGroup", "priorities")}
 # How the audit trail names what keeps its name, or has none.

@@ -257,16 +257,11 @@ async def test_tasks_without_options_store_nothing_and_options_can_be_forgotten(
     assert part(await job_of(api)) == BUILT_IN
 
 
-async def test_a_rule_follows_the_declaration_and_a_schedule_when_it_is_put(api: Api) -> None:
-    schedule = {"name": "t", "every_seconds": 3600}
+async def test_a_rule_follows_the_declaration(api: Api) -> None:
     await api("PUT", "/v1/rules/r", {"event": "paid", "job": {"name": "t"}})
-    await api("PUT", "/v1/schedules/s", schedule)
     await declare(api, RICH)
     await api("POST", "/v1/events/paid", {})
     assert part(await only_job(api)) == SIMPLE
-    patched = (await api("PATCH", "/v1/schedules/s", {"max_retries": None})).json
-    assert (part(patched), patched["locks"]) == ({**BUILT_IN, "max_retries": 20}, None)
-    assert part((await api("PUT", "/v1/schedules/s", schedule)).json) == SIMPLE
 
 
 @pytest.mark.parametrize(

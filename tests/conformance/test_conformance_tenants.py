@@ -106,6 +106,7 @@ NOT_FILLED: dict[str, str] = {
     "callers": OF_JOBS,
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
+    "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",
     "questions": "Open ones count with `functions`. An ended one is only a note for late answers.",

@@ -428,7 +428,7 @@ def _alert(state: State, m: Move) -> c.Command:
 
 def _started(state: State, m: Move) -> c.Command:
     name = "ab"[m.a % 2]
-    if m.d == 2:
+    if m.d % 3 == 2:
         name = row_name("red" * (m.b % 2), name)
         return PutDeclaration(Declaration(name, b"[]")) if m.c % 3 else DeleteDeclaration(name)
     if m.b % 2:

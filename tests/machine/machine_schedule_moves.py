@@ -7,9 +7,11 @@ from collections.abc import Callable
 from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
 
 from cluster.machine import commands as c
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.jobs.keys.table import JobKey, KeySet
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import OVERLAPS
+from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.plan import Missed, Plan, Trigger
@@ -46,6 +48,12 @@ def _put_plan(state: State, m: Move) -> c.Command:
             c.PutLinkedSchedule,
             (Callback(spec_of(m.a)), Callback(spec_of(m.c)), needs),
         )
+    if state.level >= ISOLATION and m.b % 4 == 1:
+        omissions = Omissions(("queue",) * (m.c % 2))
+        if m.d % 3 == 0:
+            return NoteOmissions(name, version, omissions)
+        made = PutOpenSchedule
+        links = (*(links or (None,) * 3), omissions, Omissions() if m.c > 6 else None)
     return made(
         name, spec_of(m.b), b"{}", "", 0, fire_ms, m.c != 1, 0, (0, 0, 900)[m.d % 3],
         HOLIDAYS if m.b > 8 else PLAIN, OVERLAPS[m.c % 6], (0, 0, 0, 1, 3)[m.b % 5],

@@ -59,6 +59,7 @@ from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import Attempt, JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.results import Rejected
 from cluster.machine.rules import DeleteRule, PutRule, Rule
+from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
 from cluster.machine.state import State
 from cluster.machine.templates import (
     ActivateTemplate,
@@ -297,6 +298,29 @@ SAMPLES: list[Command] = [
     DeleteRule("r", 4),
     PutDeclaration(Declaration("red.:charge", b"[]", 1, 2), 3),
     DeleteDeclaration("red.:charge", 4),
+    PutOpenSchedule(
+        "s",
+        SPEC,
+        b"p",
+        "",
+        1,
+        2,
+        True,
+        3,
+        4,
+        PLAN,
+        "skip",
+        5,
+        6,
+        True,
+        "n",
+        7,
+        "why",
+        Callback(JobSpec("thank")),
+        omissions=Omissions(("queue",), "red", ("red.*",), True),
+        expected_omissions=Omissions(),
+    ),
+    NoteOmissions("s", 1, Omissions(("on_success", "on_success/queue"))),
     StoreTemplate("report", "0af1", b"{}", "ann", "new", True, 1, "shop"),
     ActivateTemplate("report", 1, "ann", "bad release", 2),
     TagTemplate("report", "golden", 1),

@@ -44,6 +44,7 @@ from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
 from cluster.machine.rules import Rule
+from cluster.machine.schedules.commands import PutOpenSchedule
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_gone_through
@@ -406,6 +407,7 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     SendMessage: Sealer._message,
     c.PutSchedule: Sealer._schedule,
     c.PutLinkedSchedule: Sealer._linked_schedule,
+    PutOpenSchedule: Sealer._linked_schedule,
     c.TriggerSchedule: Sealer._trigger,
     c.RetryJobs: Sealer._retry,
     RetryFunctions: Sealer._retry,

@@ -22,7 +22,7 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.api.schedules.intake import plan_of, timing_problem
 from cluster.api.schedules.queries import DiffQuery, NextQuery
 from cluster.api.schedules.render import definition_of, explanation, field_changes, moment
-from cluster.api.schedules.storing import changed_request, draft, find, named
+from cluster.api.schedules.storing import changed_request, command_for, find
 from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
 from cluster.plan import Plan
@@ -158,8 +158,7 @@ async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
     view = find(services, call.path("schedule_id"))
     kind = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, kind, call.services.clock)
-    request = named(changed_request(services, view, fields), view.id)
-    command = await draft(services, request, view.id, view)
+    command = await command_for(services, changed_request(services, view, fields), view.id, view)
     return await _diff(call, view, command)
 
 

@@ -37,6 +37,7 @@ from cluster.api.schedules.storing import (
     ETAG,
     IF_MATCH,
     Stored,
+    Wanted,
     as_first_stored,
     changed_request,
     condition_of,
@@ -49,6 +50,7 @@ from cluster.api.schedules.storing import (
     same,
     update,
     version_asked,
+    whole,
 )
 from cluster.api.undo.opening import UNDO, open_undo
 from cluster.machine import views
@@ -117,7 +119,7 @@ async def put(
         return known, True
     if not schedule_id and (WHO.get().tenant or needs_final_id(plan_of(request, 0))):
         schedule_id = own("k-" + secrets.token_hex(9))
-    created = await create(services, with_defaults(services, request), schedule_id)
+    created = await create(services, request, schedule_id)
     if isinstance(created, ScheduleView):
         return created, False
     if created is not Rejected.CONFLICT:
@@ -205,9 +207,9 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
         raise refuse(
             "/id", f"{schedule_id!r:.130} is no id of a schedule: write {SCHEDULE_ID_RULE}"
         )
-    request = with_defaults(call.services, named(call.body, schedule_id))
+    wanted = whole(call.services, named(call.body, schedule_id))
     condition = condition_of(call.request)
-    return _changed(await update(call.services, schedule_id, lambda _: request, condition))
+    return _changed(await update(call.services, schedule_id, lambda _: wanted, condition))
 
 
 @routes.add(
@@ -230,9 +232,9 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
     kind = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, kind, call.services.clock)
 
-    def build(before: ScheduleView | None) -> wire.ScheduleRequest:
+    def build(before: ScheduleView | None) -> Wanted:
         view = before or find(call.services, schedule_id)
-        return named(changed_request(call.services, view, fields), schedule_id)
+        return changed_request(call.services, view, fields)
 
     return _changed(await update(call.services, schedule_id, build, condition_of(call.request)))
 

@@ -8,7 +8,7 @@ one was faster.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple
@@ -33,11 +33,19 @@ from cluster.api.jobs.submission import propose
 from cluster.api.routing import Header
 from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
 from cluster.api.schedules.links import linked, links_of, opened
+from cluster.api.schedules.omissions import (
+    after_change,
+    filled,
+    omissions_of,
+    with_current_defaults,
+    with_omissions,
+)
 from cluster.api.schedules.render import definition_of, render_times, whole_definition
 from cluster.machine import views
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
 from cluster.machine.levels import REPAIRS
 from cluster.machine.results import Rejected, Result, Scheduled, Versioned
+from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
 from cluster.machine.views import ScheduleView
 from cluster.plan import COUNT_MAX, Missed, Plan
 from cluster.policy.timing import Occurrence, TimingError, is_recent
@@ -114,6 +122,39 @@ class Stored(NamedTuple):
     before: ScheduleView | None
 
 
+class Wanted(NamedTuple):
+    """A definition with its defaults filled in, and the record of the options that were left out.
+    `is_partial`: the request changed only some fields of the stored definition."""
+
+    request: wire.ScheduleRequest
+    omissions: Omissions | None
+    is_partial: bool = False
+
+
+def whole(services: Services, request: wire.ScheduleRequest) -> Wanted:
+    return Wanted(*filled(services, request))
+
+
+def partly(
+    services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
+) -> Wanted:
+    """`request` is the stored definition with the fields `names` changed."""
+    omissions = after_change(services, view, request, names)
+    return Wanted(with_defaults(services, request, only=names), omissions, True)
+
+
+async def command_for(
+    services: Services, wanted: Wanted, schedule_id: str, stored: ScheduleView | None = None
+) -> PutSchedule:
+    """`draft` with the record of what was left out. Raises ProblemError."""
+    command = await draft(services, wanted.request, schedule_id, stored)
+    if wanted.omissions is None:
+        return command
+    if wanted.is_partial:  # another task or queue may have other defaults
+        return with_current_defaults(services, command, wanted.omissions, stored)
+    return with_omissions(command, wanted.omissions)
+
+
 async def draft(
     services: Services,
     request: wire.ScheduleRequest,
@@ -185,7 +226,7 @@ async def create(
     await asyncio.sleep(0)  # between calculations that each take long for thousands of times
     refuse_past_times(plan_of(request, now_ms), request, now_ms)
     await asyncio.sleep(0)
-    command = await draft(services, request, schedule_id)
+    command = await command_for(services, whole(services, request), schedule_id)
     async with room_for_schedule(services):
         result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
@@ -197,16 +238,18 @@ async def create(
 async def update(
     services: Services,
     schedule_id: str,
-    build: Callable[[ScheduleView | None], wire.ScheduleRequest],
+    build: Callable[[ScheduleView | None], Wanted],
     condition: Condition,
 ) -> Stored:
     """Make the stored schedule what `build` says of it. Raises ProblemError."""
     for _ in range(TRIES_MAX):
         before = known(services, schedule_id)
         condition.check(before)
-        request = build(before)
-        command = await draft(services, request, schedule_id, before)
+        wanted = build(before)
+        request, command = wanted.request, await command_for(services, wanted, schedule_id, before)
         if before is not None and same(before, command):
+            if not await _note_omissions(services, before, command):
+                continue
             return await _paused(services, request, Stored("unchanged", before, before))
         level = services.raft.feature_level if before is not None else 0
         stored_before = partial(_stored_definition, services, schedule_id)
@@ -222,6 +265,16 @@ async def update(
         if result not in OVERTAKEN:
             raise refusal(result)
     raise ProblemError("conflict", "others keep changing this schedule; try again")
+
+
+async def _note_omissions(services: Services, view: ScheduleView, command: PutSchedule) -> bool:
+    """An equal definition may still give other options. False: another change came first."""
+    if not isinstance(command, PutOpenSchedule):
+        return True
+    if command.omissions == omissions_of(services, view.id):
+        return True
+    note = NoteOmissions(view.id, view.version, command.omissions)
+    return not isinstance(await services.proposer.propose(note), Rejected)
 
 
 def _stored_definition(services: Services, schedule_id: str) -> bytes:
@@ -360,9 +413,7 @@ def _with_omitted(request: Any, stored: Any) -> Any:
     return msgspec.structs.replace(request, **changes)
 
 
-def changed_request(
-    services: Services, view: ScheduleView, fields: dict[str, Raw]
-) -> wire.ScheduleRequest:
+def changed_request(services: Services, view: ScheduleView, fields: dict[str, Raw]) -> Wanted:
     """The stored definition with some fields changed. Null takes a field back to its default, which
     is the option that the task declares, if there is one."""
     unknown = next((name for name in fields if name not in KNOWN), None)
@@ -389,7 +440,7 @@ def changed_request(
     request = _decode_request.decode_json(encode_json(stored))
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
-    return with_defaults(services, request, only=fields.keys())
+    return partly(services, view, named(request, view.id), fields.keys())
 
 
 def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:

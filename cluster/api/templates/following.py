@@ -20,13 +20,13 @@ from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.key_texts import shown_key, stored_key
 from cluster.api.jobs.lookup import kinds_of, live_ids
 from cluster.api.jobs.submission import propose
 from cluster.api.schedules.links import opened
+from cluster.api.schedules.omissions import changed_options
 from cluster.api.schedules.render import definition_of
-from cluster.api.schedules.storing import Condition, update
+from cluster.api.schedules.storing import Condition, partly, update
 from cluster.api.templates.content import content_in, tag_of
 from cluster.api.templates.remaking import Remaking, Versions, decode_value
 from cluster.machine import views
@@ -271,8 +271,9 @@ class Following:
         try:
             said = decode_value(encode_json(definition_of(opened(self._services, view))))
             request = self._remaking(view.spec).schedule(said, self._services.settings)
-            request = with_defaults(self._services, request)
-            await update(self._services, view.id, lambda _: request, Condition(view.version, True))
+            names = changed_options(view, request) | {*(self._content.schedule or ())}
+            wanted = partly(self._services, view, request, names)
+            await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
             self.done.leave("schedule", shown(view.id), _told(error))

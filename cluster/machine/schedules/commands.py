@@ -44,6 +44,33 @@ class PutLinkedSchedule(PutSchedule, array_like=True, frozen=True, gc=False, tag
     needs: Needs | None = None
 
 
+class Omissions(Struct, array_like=True, frozen=True, gc=False):
+    """Says which job options of a schedule follow the declaration of its task: all except `given`,
+    which has paths such as `queue` and `on_success/queue`. `tenant` and `queues` are those of the
+    key that stored the schedule. `has_defaults`: some options may come from a declaration."""
+
+    given: tuple[str, ...] = ()
+    tenant: str = ""
+    queues: tuple[str, ...] = ()
+    has_defaults: bool = False
+
+
+class PutOpenSchedule(PutLinkedSchedule, array_like=True, frozen=True, gc=False, tag=251):
+    """Stores a schedule whose request left options open. `expected_omissions` is compared like
+    `expected_version`, because `NoteOmissions` does not change the version."""
+
+    omissions: Omissions = Omissions()
+    expected_omissions: Omissions | None = None
+
+
+class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
+    """Records a request that gives other options than the last one, with the same result."""
+
+    schedule_id: str
+    expected_version: Count
+    omissions: Omissions
+
+
 class PauseSchedule(Struct, array_like=True, frozen=True, gc=False, tag=10):
     schedule_id: str
     note: str = ""

@@ -20,6 +20,7 @@ from cluster.machine.levels import REPAIRS, SHARING
 from cluster.machine.results import DONE, Fired, Rejected, Result, Scheduled, Versioned
 from cluster.machine.schedules import links
 from cluster.machine.schedules.chronicle import record, record_missed
+from cluster.machine.schedules.commands import NoteOmissions, PutOpenSchedule
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
     MAX_EXECUTIONS,
@@ -30,6 +31,7 @@ from cluster.machine.schedules.launching import (
     plan_of,
     unplan,
 )
+from cluster.machine.schedules.omissions import ScheduleOmissionTable
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
@@ -45,6 +47,7 @@ KEPT = (
 )  # fmt: skip
 
 
+@reduces(PutOpenSchedule)
 @reduces(PutLinkedSchedule)
 @reduces(PutSchedule)
 def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result:
@@ -65,6 +68,8 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         _succeed(state, row, old)
     schedules[schedule_id] = row
     links.store(state, command, schedule_id)
+    omissions = command.omissions if isinstance(command, PutOpenSchedule) else None
+    state.tables[ScheduleOmissionTable].store(schedule_id, omissions)
     _follow_calendars(state, row)
     if old is not None:
         record(state, row, effects, "changed", reason=command.reason)
@@ -81,6 +86,9 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
 
 def _why_not(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
     if command.expected_version and (old is None or old.version != command.expected_version):
+        return Rejected.STALE_VERSION
+    expected = command.expected_omissions if isinstance(command, PutOpenSchedule) else None
+    if expected and expected != state.tables[ScheduleOmissionTable].find(command.schedule_id):
         return Rejected.STALE_VERSION
     if old is not None and not command.replace:
         return Rejected.CONFLICT
@@ -187,13 +195,23 @@ def _leave_calendars(state: State, row: ScheduleRow) -> None:
 
 
 def _expected_row(
-    state: State, command: PauseSchedule | ResumeSchedule | TriggerSchedule | DeleteSchedule
+    state: State,
+    command: PauseSchedule | ResumeSchedule | TriggerSchedule | DeleteSchedule | NoteOmissions,
 ) -> ScheduleRow | Rejected:
     """The schedule, if it still is as whoever sent this has seen it."""
     row: ScheduleRow | None = state.tables.schedules.get(command.schedule_id)
     if row is None:
         return Rejected.UNKNOWN_SCHEDULE
     return row if command.expected_version in (0, row.version) else Rejected.STALE_VERSION
+
+
+@reduces(NoteOmissions)
+def note_omissions(state: State, command: NoteOmissions, effects: Effects) -> Result:
+    row = _expected_row(state, command)
+    if isinstance(row, Rejected):
+        return row
+    state.tables[ScheduleOmissionTable].store(row.id, command.omissions)
+    return DONE
 
 
 @reduces(PauseSchedule)
@@ -257,6 +275,7 @@ def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> 
         keep_schedule(state, command.undo_id, row)
     del state.tables.schedules[row.id]
     state.tables.schedule_links.put(links.ScheduleLinks(row.id))
+    state.tables[ScheduleOmissionTable].store(row.id, None)
     state.forget_version(row.version)
     unplan(state, row)
     _leave_calendars(state, row)

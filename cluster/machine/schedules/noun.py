@@ -7,14 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import to_builtins
 
-from cluster.machine.base.levels import BASE_LEVEL, RELAYS, REPAIRS, SHARING
+from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.results import Rejected
 from cluster.machine.schedules.commands import (
     DeleteSchedule,
     FireSchedule,
+    NoteOmissions,
     PauseSchedule,
     PutLinkedSchedule,
+    PutOpenSchedule,
     PutSchedule,
     ReplanSchedule,
     ResumeSchedule,
@@ -24,6 +26,7 @@ from cluster.machine.schedules.commands import (
     TriggerSchedule,
 )
 from cluster.machine.schedules.links import ScheduleLinkTable
+from cluster.machine.schedules.omissions import ScheduleOmissionTable
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -59,12 +62,14 @@ NOUN = Noun(
         ),
         SHARING: (ScheduleLinkTable, PutLinkedSchedule),
         RELAYS: ("DeleteSchedule.undo_id",),
+        ISOLATION: (ScheduleOmissionTable, PutOpenSchedule, NoteOmissions),
     },
-    tables=(ScheduleLinkTable,),
-    commands=(FireSchedule, ReplanSchedule, SetReleases),
+    tables=(ScheduleLinkTable, ScheduleOmissionTable),
+    commands=(FireSchedule, ReplanSchedule, SetReleases, NoteOmissions),
     audited={
         PutSchedule: "store",
         PutLinkedSchedule: "store",
+        PutOpenSchedule: "store",
         PauseSchedule: "pause",
         ResumeSchedule: "resume",
         TriggerSchedule: "trigger",

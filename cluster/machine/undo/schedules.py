@@ -9,8 +9,10 @@ from msgspec import Struct
 
 from cluster.machine.results import Rejected
 from cluster.machine.schedules.chronicle import record
+from cluster.machine.schedules.commands import Omissions
 from cluster.machine.schedules.entries import ScheduleEntry
 from cluster.machine.schedules.links import ScheduleLinks
+from cluster.machine.schedules.omissions import ScheduleOmissionTable
 from cluster.machine.schedules.snapshot import schedule_entry, schedule_row
 from cluster.machine.time.wheel import BACKFILL, SCHEDULE
 from cluster.machine.undo.log import UndoLog, UndoPage
@@ -26,15 +28,24 @@ class FormerSchedule(Struct, array_like=True, gc=False):
     links: ScheduleLinks
 
 
+class FormerOpenSchedule(FormerSchedule, array_like=True, gc=False):
+    """A type of its own, so that the pages of older feature levels keep their bytes."""
+
+    omissions: Omissions | None = None
+
+
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(FormerSchedule).decode
+_decode = msgspec.msgpack.Decoder(FormerOpenSchedule).decode
 
 
 def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
     """Write down what it is, before it is deleted."""
     log, links = state.tables[UndoLog], state.tables.schedule_links.find(row.id)
     log.writes_to = undo_id
-    data = _encode(FormerSchedule(schedule_entry(row), links))
+    entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
+    data = _encode(
+        FormerOpenSchedule(entry, links, omissions) if omissions else FormerSchedule(entry, links)
+    )
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 
 
@@ -53,6 +64,7 @@ def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | N
     row.version, row.changed_ms = max(row.version + 1, state.first_version), state.now_ms
     state.tables.schedules[row.id] = row
     state.tables.schedule_links.put(former.links)
+    state.tables[ScheduleOmissionTable].store(row.id, former.omissions)
     for name in row.plan.calendars:
         calendars[name].users[row.id] = None
     if row.next_fire_ms > state.now_ms:
