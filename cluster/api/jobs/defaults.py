@@ -176,7 +176,11 @@ def _queue_with_key(services: Services, task: str, variants: Variants, key: str 
 
 def given_options(request: Any) -> frozenset[str]:
     """The names of the options that a job request sets itself."""
-    given = _given(tuple(map(type, _options_of(request))))
+    try:
+        values = _options_of(request)
+    except AttributeError:  # the undo of a call takes no follow-up jobs
+        values = tuple(getattr(request, name, None) for name in OPTIONS)
+    given = _given(tuple(map(type, values)))
     if request.tags and all(tag.startswith(ORIGIN_TAGS) for tag in request.tags):
         return given - {"tags"}
     return given

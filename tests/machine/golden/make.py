@@ -1,5 +1,5 @@
-"""Writes the golden log `v12.bin` (entries with a length before each), what it leads to
-(`v12.json`) and a snapshot of its last state. Commands whose bytes `commands.json` does not know
+"""Writes the golden log `v13.bin` (entries with a length before each), what it leads to
+(`v13.json`) and a snapshot of its last state. Commands whose bytes `commands.json` does not know
 yet are added to it.
 
 Run once per release that appends commands, under the next number: a golden log is never made anew,
@@ -8,7 +8,7 @@ release that is still read: they begin at the base level and are raised. `level-
 release of that level made of commands at each level from 5 on, at which its operators could hold a
 cluster.
 
-    PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v12 0
+    PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
 
 from __future__ import annotations
