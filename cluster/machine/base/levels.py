@@ -39,5 +39,9 @@ BROUGHT: dict[int, str] = {
     "more slots than it has, also when they are cancelled; the undo of a replay waits for that of "
     "a later cancellation; where fewer than 40 may start in a period, late ones are made up for; "
     "the audit trail shows all that a limit says; an undo gives jobs back their place in line",
-    ISOLATION: "the guarantees of the cluster hold for every resource",
+    ISOLATION: "each tenant has a guaranteed share of every table, and its deletion leaves nothing "
+    "behind; 10,000 tenants; rules, hooks, check-ins, channels and questions are encrypted; "
+    "secrets bound to tasks; declared task options; events are delivered once and kept for the "
+    "functions that are entitled to them; fencing tokens grow through restores; durable functions "
+    "have mailboxes, clean-up steps and a larger limit for results on disk",
 }
