@@ -192,9 +192,9 @@ def test_a_dead_letter_whose_calls_were_undone_begins_anew_behind_that(cluster: 
     cluster.start(2)
     cluster.complete(2)
     cluster.fail(1)
+    cluster.tell(c.RetryJobs([1]))
     row = cluster.state.tables.functions.find(1)
     assert row is not None and (row.records, row.restarts) == ((), 1)
-    cluster.tell(c.RetryJobs([1]))
     assert cluster.state.tables.jobs[1].state == lifecycle.SCHEDULED
     cluster.start(3)
     assert [job.id for job in cluster.complete(3).jobs_ready] == [1]

@@ -19,7 +19,7 @@ from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.durable.callers import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cancelling import begin_clean_up
 from cluster.machine.durable.records import BROKEN, ENDED, Call, Function, Wait
-from cluster.machine.durable.repeating import REPAIRED, followed, repeat
+from cluster.machine.durable.repeating import REPAIRED, followed, mark_undone, repeat
 from cluster.machine.durable.stopping_calls import ask_to_stop
 from cluster.machine.durable.waking import end_wait, functions
 from cluster.machine.effects import Effects, Finished
@@ -157,11 +157,12 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
     if tables.callers.stopping_of(row.job_id) or row.job_id in tables.stopping.by_job:
         return
     done = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
-    last_undo = at_once(_create_undos(state, [row.calls[i] for i in done], effects))
+    undone = [row.calls[i] for i in done]
+    last_undo = at_once(_create_undos(state, undone, effects))
     for job_id in done:
         tables.callers.remove(row, job_id)
     if last_undo and row.job_id in tables.dead:
-        _begin_anew(state, row, last_undo)
+        _prepare_retry(state, row, undone, last_undo)
     if not row.calls:
         tables.callers.drop(row.job_id)
 
@@ -283,7 +284,7 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
     last_undo = yield from _create_undos(state, done, effects)
     state.tables.undo_log.follow_undos(row.job_id, first, last_undo)
     if has_failed:
-        _begin_anew(state, row, last_undo)
+        _prepare_retry(state, row, done, last_undo)
 
 
 def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[int]:
@@ -300,9 +301,13 @@ def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[i
     return before
 
 
-def _begin_anew(state: State, row: Caller, last_undo: int) -> None:
-    """A dead letter whose calls are undone has nothing behind it any more. If somebody retries it,
-    it waits until all of them are."""
-    repeat(state, row.job_id, forgets=True)
+def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: int) -> None:
+    """The calls of a dead letter are being undone, and a retry has to wait for the last undo. Below
+    feature level 12 the function forgets all of its records."""
+    if state.level < ISOLATION:
+        repeat(state, row.job_id, forgets=True)
+    else:
+        state.tables.callers.forget_failed(row.job_id)
+        mark_undone(state, row.job_id, {each.wait.name for each in undone})
     if state.tables.dependents.of(row.job_id) is None:
         state.tables.dependents.put(Dependents(row.job_id, 1, (last_undo,), in_order=True))

@@ -48,12 +48,13 @@ NOUN = Noun(
         ),
         Rejected.STEPS_FOLLOWED: (
             "not_retryable",
-            "The function ran further steps after a step had failed. If those steps compensated "
-            "for earlier ones, a retry would go on as if the earlier ones still held. Look at "
+            "The function ran further steps after a step that had failed, or after a call that "
+            "has been undone. A retry could go on as if compensated work still held. Look at "
             "`quorate jobs steps ID`. To redo what was compensated, use `quorate jobs retry ID "
             "--from STEP` with the first such step. If nothing was compensated, retry the job "
             "with `--failed-steps repeat` (`failed_steps` in the API) to run the failed steps "
-            "again, or with `--failed-steps keep` to continue after them.",
+            "again, or with `--failed-steps keep` to continue after them. Either way, "
+            "undone calls are made again.",
         ),
         Rejected.CALLS_STOPPING: (
             "not_retryable",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import accumulate
+from collections.abc import Container, Sequence
+from itertools import accumulate, compress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.records import (
     BROKEN,
+    CANCELLED,
     COMPLETED,
     ENDED,
     FAILED,
@@ -30,6 +31,8 @@ AGAIN = (TRIED, FAILED, BROKEN)
 REFUSE, REPEAT, KEEP = range(3)
 # The `heard` of the record of a call that failed, was followed by steps, and has completed since.
 REPAIRED = 1
+# The `heard` of the record of a call that was undone when its caller failed for good.
+UNDONE = 2
 
 
 def has_begun(state: State, job_id: int) -> bool:
@@ -42,7 +45,19 @@ def has_begun(state: State, job_id: int) -> bool:
 
 def followed(row: Function) -> int:
     """So many of the first records had been saved before some completed step or call began."""
-    return max((each.began for each in row.records if each.kind in (COMPLETED, ENDED)), default=0)
+    done = (each for each in row.records if each.kind in (COMPLETED, ENDED))
+    return max((each.began for each in done if not _is_undone(each)), default=0)
+
+
+def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
+    """A retry makes these calls again, unless it continues the clean-up of a cancelled job."""
+    table = state.tables.functions
+    if (row := table.find(job_id)) is not None:
+        records = tuple(
+            replace(each, heard=UNDONE) if each.kind == ENDED and each.name in names else each
+            for each in row.records
+        )
+        table.put_records(row, records)
 
 
 def why_not_repeated(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
@@ -50,7 +65,10 @@ def why_not_repeated(state: State, job_id: int, failed_steps: int = REFUSE) -> R
     row = state.tables.functions.find(job_id)
     if row is None or state.level < ISOLATION or failed_steps == REPEAT:
         return None
+    repeats_calls = failed_steps != KEEP and row.cancellation() is None
     for record in row.records[: followed(row)]:
+        if repeats_calls and _is_undone(record):
+            return Rejected.STEPS_FOLLOWED
         if _is_repaired(record) or (record.kind in (FAILED, BROKEN) and failed_steps != KEEP):
             return Rejected.STEPS_FOLLOWED
     return None
@@ -58,6 +76,10 @@ def why_not_repeated(state: State, job_id: int, failed_steps: int = REFUSE) -> R
 
 def _is_repaired(record: Record) -> bool:
     return record.kind == ENDED and record.heard == REPAIRED
+
+
+def _is_undone(record: Record) -> bool:
+    return record.kind == ENDED and record.heard == UNDONE
 
 
 def repeat(
@@ -69,8 +91,8 @@ def repeat(
     failed_steps: int = REPEAT,
 ) -> bool:
     """Keeps the `first` records. Without `first` it keeps all but the failures, or none if it
-    `forgets`. With KEEP the failures that steps have followed stay, too. Returns whether the job
-    has a function."""
+    `forgets`. With KEEP the failures that steps have followed stay, too. Calls that were undone
+    stay only together with a cancellation. Returns whether the job has a function."""
     table = state.tables.functions
     row = table.find(job_id)
     if row is None:
@@ -86,6 +108,8 @@ def repeat(
             not forgets and (each.kind not in AGAIN or (n < handled and each.kind != TRIED))
             for n, each in enumerate(row.records)
         ]
+    if not any(each.kind == CANCELLED for each in compress(row.records, kept)):
+        kept = [kept[n] and not _is_undone(each) for n, each in enumerate(row.records)]
     row.heard = _heard(row, kept)
     state.tables.mailboxes.rewind(job_id, row.records, kept)
     table.put_records(row, _only(row.records, kept))

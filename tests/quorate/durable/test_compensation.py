@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from typing import Any
 
 import pytest
 
 from quorate import Context, EndedJob, JobFailed, NonRetryable, QuorateError, Scheduler, Worker
 from quorate.cli import main
-from quorate.testing import local_node
+from quorate.testing import local_node, simulated
 
 
 async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -> None:
@@ -128,3 +129,77 @@ async def test_a_workflow_does_not_retry_a_function_past_its_compensation() -> N
             with pytest.raises(QuorateError, match="--from STEP"):
                 await app.client.workflows.retry(flow["id"])
         await app.close()
+
+
+def shop(done: list[str]) -> Scheduler:
+    """`order` books with an undo and charges. Its step `check` fails the first time."""
+    app = Scheduler()
+
+    @app.task()
+    async def book() -> None:
+        done.append("book")
+
+    @book.undo()
+    async def unbook(job: EndedJob) -> None:
+        done.append("undo")
+
+    async def check() -> None:
+        done.append("check")
+        if done.count("check") == 1:
+            raise NonRetryable("closed")
+
+    @app.task()
+    async def order(wait: int, ctx: Context) -> None:
+        try:
+            await ctx.call("book", book)
+            await ctx.run("charge", done.append, "charge")
+            await ctx.sleep("cooling off", wait)
+            await ctx.run("check", check)
+            await ctx.run("ship", done.append, "ship")
+        except asyncio.CancelledError:
+            await ctx.run("refund", done.append, "refund")
+            await ctx.run("check refund", check)
+            raise
+
+    return app
+
+
+async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
+    done: list[str] = []
+    app = shop(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("order", 3_600)
+        await world.run("10m")
+        await job.cancel()
+        await world.run("10m")
+        assert done == ["book", "charge", "refund", "check", "undo"]
+        await app.client.jobs.retry(job.id)
+        await world.settle("1d")
+        assert (await app.client.jobs.get(job.id)).status == "cancelled"
+    assert done[5:] == ["check"]
+
+
+@pytest.mark.parametrize(
+    ("how", "again"),
+    [
+        ({"failed_steps": "repeat"}, ["book", "check", "ship"]),
+        ({"failed_steps": "keep"}, ["book", "check", "ship"]),
+        ({"from_step": "book"}, ["book", "charge", "check", "ship"]),
+        ({"from_step": "check"}, ["book", "check", "ship"]),
+    ],
+)
+async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
+    how: dict[str, Any], again: list[str]
+) -> None:
+    done: list[str] = []
+    app = shop(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("order", 1)
+        await world.run("10m")
+        assert done == ["book", "charge", "check", "undo"]
+        with pytest.raises(QuorateError, match="--from STEP"):
+            await app.client.jobs.retry(job.id)
+        await app.client.jobs.retry(job.id, **how)
+        await world.settle("1d")
+        assert (await app.client.jobs.get(job.id)).status == "completed"
+    assert done[4:] == again
