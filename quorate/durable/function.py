@@ -105,6 +105,9 @@ class Function:
         self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
+        # For each receive that has rejected a message: the wait at which it goes on if it is
+        # cancelled and called again.
+        self.next_receives: dict[bytes, Name] = {}
         self._counts = Counter[bytes]()  # of `now`, `uuid` and `random` without a name
         self._patches: dict[bytes, bool] = {}
         self._failed: list[BaseException] = []  # raised for good by steps
@@ -906,9 +909,23 @@ class Function:
         self._counts[counted] += 1
         return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
 
-    def has_gone_on_without(self, name: Name, found: StepView) -> bool:
-        """Whether an earlier attempt has saved steps after this result, but not this step."""
-        return self._past.last_step > found.number and names.key_of(name) not in self._past.saved
+    def has_saved(self, name: Name) -> bool:
+        """Whether an earlier attempt has saved this step, and the replay has not reached it."""
+        return names.key_of(name) in self._past.saved
+
+    def has_gone_on_without(self, step: Name, wait: Name, found: StepView) -> bool:
+        """Whether an earlier attempt has certainly got this result of the wait, and has gone on
+        without beginning the step. Later steps do not prove that if the wait was cancelled, or if
+        they may belong to another branch."""
+        past, key = self._past, names.key_of(step)
+        if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
+            return False
+        return key not in past.decisions and names.key_of(wait) not in past.decisions
+
+    def say_in_background(self, said: Said) -> None:
+        """Sends a move that may be repeated. The attempt does not end before the answer."""
+        if not self._is_lost:
+            self._linger(said.name, self._flush(said))
 
     async def _give_back_messages(self) -> None:
         """Messages that reached only cancelled receives become unread again. No replay follows

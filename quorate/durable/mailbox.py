@@ -6,6 +6,7 @@ is one move, so a replay does not repeat them. The cluster takes such a move twi
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -49,19 +50,28 @@ async def receive(
     for each in topics:
         _require_name(each, "A topic")
     decode, seconds = decoder_of(kind), end_of(timeout)
-    parts, waits_as = name if isinstance(name, tuple) else (name,), name
+    parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
+    waits_as = function.next_receives.get(key, name)
     while found := await function.wait(waits_as, Said("receive", seconds=seconds, events=topics)):
         message_id, text = found.message_id or "0", bytes(found.result)
         try:
             return Message(message_id, found.event or "", decode(text))
         except PayloadInvalid as error:
-            reason = str(error)
+            reason = str(error)[:REASON_CHARACTERS_MAX]
         rejection = (*parts, "reject", message_id)
-        if function.has_gone_on_without(rejection, found):
+        is_answered = function.has_saved(("reply", message_id))
+        if is_answered or function.has_gone_on_without(rejection, waits_as, found):
             # An earlier release has accepted the message, so to skip it would change the past.
             read_as(decode, text, names.key_of(waits_as))
-        await _answer(function, rejection, "reject", message_id, reason[:REASON_CHARACTERS_MAX])
-        seconds, waits_as = max(seconds - found.seconds, SECONDS_MIN), (*parts, "after", message_id)
+        waits_as = function.next_receives[key] = (*parts, "after", message_id)
+        try:
+            await _answer(function, rejection, "reject", message_id, reason)
+        except asyncio.CancelledError:  # The sender gets the rejection all the same.
+            step, value = names.key_of(rejection), _text(reason, rejection)
+            said = Said("reject", step, value, wait=int(message_id), is_shown=True)
+            function.say_in_background(said)
+            raise
+        seconds = max(seconds - found.seconds, SECONDS_MIN)
     return None
 
 

@@ -278,6 +278,80 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
             await handle.result()
 
 
+def stall_once(ctx: Context, kind: str) -> asyncio.Event:
+    """The first move of this kind reaches the node, and its answer never comes. Sets the event."""
+    store = ctx.step_store()
+    say, said = store.say, asyncio.Event()
+
+    async def say_and_stall(move: Any) -> Any:
+        answer = await say(move)
+        if move.kind == kind and not said.is_set():
+            said.set()
+            await asyncio.Future()
+        return answer
+
+    store.say = say_and_stall  # type: ignore[method-assign, assignment]
+    return said
+
+
+async def cancel_receive(ctx: Context, name: str, at: str, topic: str = "default") -> None:
+    """Cancels a receive during its first move of the kind `at`. A replay cancels it again."""
+    said = stall_once(ctx, at) if ctx.attempt == 1 else None
+    loser = asyncio.create_task(ctx.receive(name, int, topic=topic, timeout="1h"))
+    await ctx.run((name, "pause"), said.wait if said else int)
+    loser.cancel()
+    await asyncio.wait((loser,))
+    assert loser.cancelled()
+
+
+@pytest.mark.parametrize("name", ["loser", "other"])
+@pytest.mark.parametrize("at", ["receive", "reject"])
+async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
+    live: Scheduler, at: str, name: str
+) -> None:
+    @live.task(max_retries=0)
+    async def racing(ctx: Context) -> Any:
+        await cancel_receive(ctx, "loser", at)
+        await ctx.run("work", int)
+        if ctx.attempt == 1:
+            raise RuntimeError("deploy")
+        message = await ctx.receive(name, int, timeout="1h")
+        return message and message.payload
+
+    handle = await racing.submit()
+    await handle.send("wrong")
+    async with Worker(live):
+        await handle.wait()
+        await live.client.jobs.retry(handle.id)
+        await handle.send(7)
+        assert await handle.result(30) == 7
+    assert await statuses(handle) == ["rejected", "received"]
+
+
+async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Scheduler) -> None:
+    """The worker saves the step of another branch, but not the rejection."""
+    stalled, worked = list[asyncio.Event](), asyncio.Event()
+
+    @live.task()
+    async def branches(ctx: Context) -> Any:
+        async def work() -> None:
+            await ctx.run("work", stalled[0].wait)
+            worked.set()
+
+        if not stalled:
+            stalled.append(stall_once(ctx, "reject"))
+        message, _ = await asyncio.gather(ctx.receive("in", int, timeout="1h"), work())
+        return message and message.payload
+
+    handle = await branches.submit()
+    await handle.send("wrong")
+    await handle.send(7)
+    async with Worker(live, grace=0):
+        await worked.wait()
+    async with Worker(live):
+        assert await handle.result(30) == 7
+
+
 async def test_text_in_a_message_is_never_a_secret(live: Scheduler) -> None:
     @live.task()
     async def echo(text: str) -> str:
