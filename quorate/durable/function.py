@@ -676,6 +676,8 @@ class Function:
                 self._cancelled_task = None
                 task.uncancel()  # Otherwise the function could not leave during a long clean-up.
             await self._stop_threads()
+            if self._abandoned:
+                await self._await_stopping_calls()
 
     async def _await_clean_up(self) -> None:
         """A `finally` block that is running already is not cut short by the cancellation."""
@@ -691,6 +693,18 @@ class Function:
             await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
             for threads in self._threads:
                 threads.interrupt()
+
+    async def _await_stopping_calls(self) -> None:
+        """The clean-up must not compensate for a called job that is still running. The function's
+        wait for that job is closed, so nothing reports its end, and this method polls."""
+        if closing := [self._lingering[key] for key in self._abandoned if key in self._lingering]:
+            await asyncio.wait(closing)
+        await self.look()
+        pause = STUCK_SECONDS
+        while self._past.has_stopping_calls and self._context.is_cleaning_up:
+            await self.waits.until(self.store.time() + pause)
+            pause = min(2 * pause, STUCK_SECONDS_MAX)
+            await self.look()
 
     def _cancel(self, call: _Call | None) -> None:
         """Raises the cancellation in the function's code."""

@@ -46,6 +46,7 @@ class Past:
         self.created_at = ""
         self.restarts = 0
         self.holds = False
+        self.has_stopping_calls = False  # At the last `look`, a cancelled call was still running.
         self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
     async def ready(self) -> None:
@@ -108,6 +109,7 @@ class Past:
             after: int | None = self.seen
             while after is not None:
                 answer = await self._store.read(after, news=True)
+                self.has_stopping_calls = answer.has_stopping_calls
                 self.room_pause_seconds = answer.room_pause_seconds
                 after = int(answer.next_cursor) if answer.next_cursor is not None else None
                 for item in answer.items:

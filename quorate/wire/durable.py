@@ -166,7 +166,8 @@ class SavedStep(StepView):
 class StepsAnswer(Answer):
     """`restarts`: how often people had it repeat what was done. `holds`: it has locks, limits or
     resources, which nobody else gets while it is at its worker. `logged`: the numbers of ended
-    attempts whose log is kept. `is_stopping`: its worker still ends the cancelled job."""
+    attempts whose log is kept. `is_stopping`: its worker still ends the cancelled job.
+    `has_stopping_calls`: a call that the function has cancelled still runs, and has an undo."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -176,3 +177,4 @@ class StepsAnswer(Answer):
     logged: list[int] = []
     is_stopping: bool = False
     room_pause_seconds: RoomPause = 0.0
+    has_stopping_calls: bool = False

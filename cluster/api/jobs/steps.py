@@ -322,6 +322,7 @@ def _answer(
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
         room_pause_seconds=services.step_room.pause_seconds(view.id),
+        has_stopping_calls=bool(tables.callers.stopping_of(view.id)),
     )
 
 

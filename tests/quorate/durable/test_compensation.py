@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -203,3 +204,36 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
         await world.settle("1d")
         assert (await app.client.jobs.get(job.id)).status == "completed"
     assert done[4:] == again
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left: bool) -> None:
+    app, done = Scheduler(), list[str]()
+
+    @app.task(timeout="1h")
+    async def charge() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(3_000)
+        await asyncio.sleep(4)
+        done.append("charged")
+
+    @charge.undo()
+    async def uncharge(job: EndedJob) -> None:
+        done.append("undo")
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        try:
+            await ctx.call("charge", charge)
+        except asyncio.CancelledError:
+            await ctx.run("refund", done.append, "refund")
+            raise
+
+    async with simulated(app, nodes=1) as world:
+        job = await order.submit()
+        await world.run("10m" if has_left else "0.5s")
+        await job.cancel()
+        await world.settle("1d")
+        assert (await app.client.jobs.get(job.id)).status == "cancelled"
+    assert [each for each in done if each != "undo"] == ["charged", "refund"]
+    assert done.count("undo") == 1
