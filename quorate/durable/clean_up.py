@@ -37,6 +37,10 @@ class CleanUp(NamedTuple):
 
 
 NONE = CleanUp()
+CODES_MAX = 10_000
+# Code that `on_stack` can skip, by its id, because hashing a code object visits all its constants.
+# The values keep the ids from being reused.
+_irrelevant: dict[int, CodeType] = {}
 
 
 def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
@@ -44,17 +48,23 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
     clean-up now."""
     exists = is_running = False
     while frame is not None:
-        code = frame.f_code
-        found = of_code(code)
-        if found.exists:
-            exists, line = True, frame.f_lineno
-            is_running = is_running or any(line in lines for lines in found.lines)
-        is_running = is_running or code.co_name in EXITS
-        frame = None if frame is last else frame.f_back
+        if id(frame.f_code) not in _irrelevant:
+            code = frame.f_code
+            found = of_code(code)
+            if found.exists:
+                exists, line = True, frame.f_lineno
+                is_running = is_running or any(line in lines for lines in found.lines)
+            if code.co_name in EXITS:
+                is_running = True
+            elif not found.exists and len(_irrelevant) < CODES_MAX:
+                _irrelevant[id(code)] = code
+        if frame is last:
+            break
+        frame = frame.f_back
     return exists, is_running
 
 
-@lru_cache(maxsize=10_000)
+@lru_cache(maxsize=CODES_MAX)
 def of_code(code: CodeType) -> CleanUp:
     if code.co_filename.startswith(NOT_USERS):
         return NONE

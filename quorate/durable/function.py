@@ -90,6 +90,7 @@ class Function:
         # By its key, each timer of a task that awaits open calls, with those calls.
         self._timed: dict[object, tuple[timers.Timer, dict[_Call, None]]] = {}
         self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
+        self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
         self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
@@ -201,8 +202,8 @@ class Function:
             await self.read_past()
         while decisions := self._past.decisions.get(call.key):
             await self._repeat(call, decisions)
-        if (lingering := self._lingering.get(call.key)) is not None:
-            await asyncio.wait((lingering,))  # A step never runs beside itself.
+        if call.key in self._lingering:
+            await asyncio.wait((self._lingering[call.key],))  # A step never runs beside itself.
 
     async def read_past(self) -> None:
         """Fetches what earlier attempts have saved."""
@@ -245,9 +246,9 @@ class Function:
 
     def _take(self, call: _Call) -> StepView | None:
         """What is saved under this name."""
-        key, kind = call.key, call.kind
-        if (found := self._past.saved.pop(key, None)) is None:
+        if (found := self._past.saved.pop(call.key, None)) is None:
             return None
+        key, kind = call.key, call.kind
         call.result = found
         before = found.kind if found.kind in ("step", "sleep") else "wait"
         if before != kind:
@@ -273,12 +274,14 @@ class Function:
 
     async def _go_on(self, call: _Call) -> None:
         """What comes now is new. Everything that has led to it is saved first."""
-        await self._recall.over()
+        if self._past.saved or self._recall.is_giving:
+            await self._recall.over()
         if len(self._open) > 1:
             await turns(TURNS)  # Calls that the code has just cancelled notice it.
-        for timer, calls in [*self._timed.values()]:
-            if timer.has_expired():
-                self._note_expired(next(iter(calls)))
+        if self._timed:
+            for timer, calls in [*self._timed.values()]:
+                if timer.has_expired():
+                    self._note_expired(next(iter(calls)))
         if self._sleeps:
             await self._await_due_sleeps()
         if self._past.cancellation:
@@ -343,17 +346,27 @@ class Function:
         call.runner = task
         if thread is None:
             call.task = task
-            is_new_task, awaiters = not timers.is_watched(task), self._find_timers(call)
-            for each in [task, *awaiters] if is_new_task else ():
-                timers.watch(each, self._task_awaited, self._wait_timed_out)
-                if each is not task and not self._has_clean_up and not self.store.is_alone:
-                    codes = (getattr(step, "cr_code", None) for step in steps_of(each))
-                    self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
+            if task is not self._watched_main or timers.may_be_awaited(task):
+                self._look_at_awaiters(call, task)
         if not self.store.is_alone:
-            top = sys._getframe() if thread is None else thread.frame
+            # The frames of this method and of `_enter` have no clean-up and are never the last.
+            # A frame that held itself in a variable would also be left to the garbage collector.
+            top = sys._getframe(2) if thread is None else thread.frame
             last = getattr(task.get_coro(), "cr_frame", None)
             exists, call.is_clean_up = clean_up.on_stack(top, last)
-            self._has_clean_up = self._has_clean_up or exists
+            if exists:
+                self._has_clean_up = True
+
+    def _look_at_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
+        """Finds the timers and the clean-up of the tasks that await the task of this call."""
+        is_new_task, awaiters = not timers.is_watched(task), self._find_timers(call)
+        for each in [task, *awaiters] if is_new_task else ():
+            timers.watch(each, self._task_awaited, self._wait_timed_out)
+            if each is not task and not self._has_clean_up and not self.store.is_alone:
+                codes = (getattr(step, "cr_code", None) for step in steps_of(each))
+                self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
+        if not awaiters and task is self._context.main_task:
+            self._watched_main = task
 
     def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
         """Adds the timers of the tasks that await the task of this call, and returns those tasks.
@@ -846,7 +859,8 @@ class Function:
             tries.go_on_after(found.result)
             await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
         while True:
-            await self._await_permission(step)
+            if self._past.room_pause_seconds or self.known >= STEPS_MAX or not self.store.is_held():
+                await self._await_permission(step)
             threads, text = StepThreads(), None
             token, threads_token = STEP.set(key), THREADS.set(threads)
             try:
@@ -1158,8 +1172,10 @@ class _Call:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         function = self._function
         del function._open[self]
-        function._sleeps.pop(self, None)
-        function._detached.pop(self, None)
+        if function._sleeps:
+            function._sleeps.pop(self, None)
+        if function._detached:
+            function._detached.pop(self, None)
         if kind is GeneratorExit:
             return
         if self._ended is not None:

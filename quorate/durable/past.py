@@ -159,6 +159,8 @@ class Past:
 
     def earlier_names(self, key: bytes) -> list[bytes]:
         """The names that `ctx.renamed` has given for this step, the latest first."""
+        if key not in self._first_names:
+            return []
         names = [key]
         while (before := self._first_names.get(names[-1], key)) not in names:
             names.append(before)

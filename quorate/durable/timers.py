@@ -30,6 +30,11 @@ HOLD_TURNS = 12
 PASSED_ON_BY = ("outer", "waiter")  # Variables of the callbacks of `gather`, `shield` and `wait`.
 
 
+def may_be_awaited(task: Task) -> bool:
+    """False if `with_awaiters` would certainly find no other task."""
+    return bool(getattr(task, "_callbacks", None))
+
+
 def with_awaiters(task: Task) -> list[Task]:
     """This task and all tasks that wait for it, directly or not, the nearest first."""
     futures: list[asyncio.Future[Any]] = [task]

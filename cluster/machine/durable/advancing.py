@@ -78,8 +78,8 @@ def _advance(
     is_held = job.state == lifecycle.RUNNING and job.attempt == move.attempt
     if not is_held or worker_id not in (0, job.worker_id):
         return Rejected.STALE_ATTEMPT
-    table = functions(state)
-    row = table.find(job.id) or table.new(job)
+    table = state.tables.functions
+    row = table.by_job.get(job.id) or table.new(job)
     if row.attempt == move.attempt and move.number <= row.said:
         return 0
     if job.id in refused:
@@ -105,7 +105,7 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
-    elif fault := _fault_of(state, row, size):
+    elif fault := _fault_of(table, row, size, state.level):
         return fault
     table.add(row, record, size)
     return 0
@@ -137,7 +137,7 @@ def _book(
             return 0
         renew(state, job, row, move.payload, effects)
         return 0
-    if fault := _fault_of(state, row, move.wait.size):
+    if fault := _fault_of(table, row, move.wait.size, state.level):
         return fault
     return call(state, job, row, move, effects)
 
@@ -146,7 +146,7 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     table, asked = functions(state), move.question
     weight = 0 if asked is None else asked.size
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
-    if fault := _fault_of(state, row, wait.size):
+    if fault := _fault_of(table, row, wait.size, state.level):
         return fault
     if delivery.is_receive(wait) and state.level >= ISOLATION:
         table.open(row, wait)
@@ -161,13 +161,13 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     return 0
 
 
-def _fault_of(state: State, row: Function, size: int) -> Rejected | None:
+def _fault_of(table: Functions, row: Function, size: int, level: int) -> Rejected | None:
     """Why it gets nothing more of this size."""
     if len(row.records) + len(row.waits) >= STEPS_MAX:
         return Rejected.TOO_MANY
     if row.size + size > JOB_BYTES_MAX:
         return Rejected.TOO_LARGE
-    return None if functions(state).has_room(row, size, state.level) else Rejected.FULL
+    return None if table.has_room(row, size, level) else Rejected.FULL
 
 
 def _look_back(state: State, row: Function, wait: Wait, effects: Effects) -> None:
