@@ -214,7 +214,10 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
     assert cancelled_for(replicas.state, replicas.state.tables.jobs.rows_of([1])[0]) == reason
 
 
-async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(tmp_path: Path) -> None:
+async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.actors.step_room.TURNS_MAX", 0)
     replicas = Replicas(tmp_path)
     state = replicas.state
     replicas.save(21_000)
@@ -224,4 +227,22 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(tmp_p
     assert room.pause_seconds(1) > 0
     begin_clean_up(state, state.tables.jobs.rows_of([1])[0], "stop", effects_of(state))
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
+    await replicas.store.idle()
+
+
+async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.actors.step_room.TURNS_MAX", 1)
+    replicas = Replicas(tmp_path)
+    replicas.save(21_000)
+    room = StepRoom(lambda: replicas.state, Settings(step_results_max_mb=1))
+    assert room.pause_seconds(2, takes_turn=False) > 0
+    assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
+    monkeypatch.setattr("cluster.actors.step_room.TURN_MS", 0)
+    assert room.pause_seconds(2) == 0
+    for limit in ("BYTES_MAX", "LARGE_BYTES_MAX"):
+        with monkeypatch.context() as patch:
+            patch.setattr(f"cluster.machine.durable.table.{limit}", 32 << 20)
+            assert room.pause_seconds(2) > 0
     await replicas.store.idle()

@@ -5,7 +5,8 @@ leader therefore holds functions back earlier, at two marks:
 
 * At the first mark, new functions wait. The room above it lets the others finish.
 * At the second mark, every function waits before its next step. The room above it takes the
-  results of the steps that are running.
+  results of the steps that are running. Only functions that finish give room back, so a few at a
+  time get a turn to go on, as long as the state machine is certain to take their results.
 
 Nothing here is replicated. Workers learn the decision from the answers to their own requests.
 """
@@ -15,9 +16,11 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable import table
+from cluster.machine.durable.records import Function
 from cluster.machine.durable.table import SHARE
 from cluster.machine.state import State
 from cluster.settings import Settings
@@ -29,7 +32,18 @@ ATTEMPTS_PER_SECOND = 100  # that all waiting functions together spend on asking
 FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
 DISK_MATTERS_BYTES = 256 << 20  # of all records
 DISK_CHECK_MS = 1_000
+TURNS_MAX = 8  # functions of one tenant that go on above the second mark
+TURN_BYTES = 64 << 20  # More than one largest result for each of them.
+TURN_MS = 60_000  # A function that saves nothing for so long loses its turn.
+WAITING_TURN_MS = 5_000  # The same, for a function with an open wait.
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
+
+
+class Turn(NamedTuple):
+    """How many records a function that has a turn has saved, and since when."""
+
+    records: int
+    since_ms: int
 
 
 class StepRoom:
@@ -41,6 +55,7 @@ class StepRoom:
         self._limit_bytes = settings.step_results_max_mb << 20
         self._folder = settings.data
         self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
+        self._turns: dict[str, dict[int, Turn]] = {}  # by tenant and job
 
     def share(self, size: int, large: int) -> float:
         """The part of the cluster's room that records of this size take, if `large` bytes of them
@@ -86,8 +101,9 @@ class StepRoom:
         used = self.share(functions.size_bytes, functions.large.total)
         return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
 
-    def pause_seconds(self, job_id: int) -> float:
-        """How long this job's function must wait before it asks again. 0: it may start a step."""
+    def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:
+        """How long this job's function must wait before it asks again. 0: it may start a step.
+        A caller that only reports on the job passes `takes_turn=False`."""
         if self.is_ample:
             return 0.0
         tables = self._state().tables
@@ -101,14 +117,52 @@ class StepRoom:
             mark, tenant, waiting = ALL_STEPS_MARK, row.tenant, len(tables.jobs)
         if self.fill(tenant) < mark:
             return 0.0
+        if row is not None and self._may_have_turn(row) and self._has_turn(row, takes_turn):
+            return 0.0
         return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+
+    def _may_have_turn(self, row: Function) -> bool:
+        """Turns may exceed the setting by TURN_BYTES, and stay as far below the machine's limits.
+        A function that fills the room by itself gets no turn."""
+        state = self._state()
+        functions, large = state.tables.functions, state.tables.functions.large
+        if not row.records or row.size + row.size // SHARE >= ALL_STEPS_MARK * self._limit_bytes:
+            return False
+        size = functions.size_bytes + functions.bytes_of[row.tenant] // SHARE
+        on_disk = large.total + large.by_owner.get(row.tenant, 0) // SHARE
+        in_memory = size - on_disk if state.level >= ISOLATION else size
+        return (
+            size < self._limit_bytes + TURN_BYTES
+            and in_memory + TURN_BYTES <= table.BYTES_MAX
+            and functions.has_room(row, TURN_BYTES, state.level)
+        )
+
+    def _has_turn(self, row: Function, takes_turn: bool) -> bool:
+        """A function keeps its turn until it ends or stops saving steps."""
+        state = self._state()
+        turns = self._turns.setdefault(row.tenant, {})
+        for job_id, turn in [*turns.items()]:
+            holder = state.tables.functions.find(job_id)
+            if holder is None:
+                del turns[job_id]
+            elif len(holder.records) != turn.records:
+                turns[job_id] = Turn(len(holder.records), state.now_ms)
+            elif abs(state.now_ms - turn.since_ms) >= (
+                WAITING_TURN_MS if holder.waits else TURN_MS
+            ):
+                del turns[job_id]
+        if takes_turn and len(turns) < TURNS_MAX:
+            turns.setdefault(row.job_id, Turn(len(row.records), state.now_ms))
+        return row.job_id in turns
 
     def warnings(self) -> list[str]:
         """One sentence while functions wait. It names nobody, so anybody may read it."""
         fill = 0.0 if self.is_ample else self.fill()
         if fill < NEW_FUNCTIONS_MARK:
             return []
-        who = "new durable functions wait" if fill < ALL_STEPS_MARK else "no further step starts"
+        who = "new durable functions wait"
+        if fill >= ALL_STEPS_MARK:
+            who = "no further step starts, except in a few functions at a time"
         return [f"Step results are near a tenant's limit or the disk's, so {who}. {ADVICE}."]
 
     def gauges(self) -> dict[str, float]:

@@ -95,7 +95,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
     is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
-    if services.step_room.pause_seconds(view.id):
+    if services.step_room.pause_seconds(view.id, takes_turn=False):
         # Until a job has saved something, nobody knows whether it is a durable function.
         subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
         yield f"{subject} start a step: {NO_ROOM}", 0

@@ -175,3 +175,33 @@ async def test_a_step_beyond_the_last_one_allowed_does_not_run(
         with pytest.raises(JobFailed, match="was not started"):
             await (await endless.submit()).result(30)
     assert paid == [0, 1, 2]
+
+
+async def test_functions_that_have_all_reached_the_limit_finish_in_turns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first steps alone fill the room, and no function ends without three more."""
+    monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.1)
+    monkeypatch.setattr(step_room, "TURNS_MAX", 2)
+    all_begun, paid = asyncio.Barrier(10), list[tuple[int, int]]()
+
+    async def pay(number: int, turn: int) -> str:
+        if not turn:
+            await all_begun.wait()
+        paid.append((number, turn))
+        return "x" * 100_000
+
+    async with local_node(step_results_max_mb=1) as url:
+        app = Scheduler(url, retry_seconds=10)
+        await app.client.upgrade()
+
+        @app.task(max_retries=0)
+        async def talk(number: int, ctx: Context) -> None:
+            for turn in range(4):
+                await ctx.run(("turn", turn), pay, number, turn)
+
+        async with Worker(app, slots=10):
+            for job in [await talk.submit(number) for number in range(10)]:
+                await job.result(15)
+        await app.close()
+    assert sorted(paid) == [(number, turn) for number in range(10) for turn in range(4)]
