@@ -185,6 +185,8 @@ class Executor(ABC):
     # True where a stop first raises `ctx.cancelled` and leaves the work some time to look at it.
     # The coroutine is cancelled after that, and returns when the work has ended.
     looks_up = False
+    # True for a plain function, which an interruption can hit between its effect and its return.
+    is_plain = False
     # False until one of its jobs has been seen to wait: such jobs share an asyncio task.
     waits = True
     # Whether jobs may end without anybody having asked for their Context.

@@ -53,6 +53,8 @@ class FinalRemoteError(RemoteError, NonRetryable):
 class ProcessFunction(Executor):
     """A plain function that is found by its module and name."""
 
+    is_plain = True
+
     def __init__(self, task: Task[Any], tools: Tools) -> None:
         self._name = task.name
         self._module = task.function.__module__

@@ -26,6 +26,7 @@ class ThreadFunction(Executor):
     """A thread task bound to its payload type."""
 
     looks_up = True
+    is_plain = True
     context = SyncContext
 
     def __init__(self, task: Task[Any], tools: Tools) -> None:

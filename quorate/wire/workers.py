@@ -160,13 +160,15 @@ class AttemptAnswer(Answer):
 class HeartbeatAnswer(Answer, omit_defaults=True):
     """`cancel`: stop these, no result is wanted. `stop`: stop these and say how they ended.
     `tell_again`: this leader has heard nothing yet of what running jobs have shown. `woken`: others
-    have ended something that these wait for."""
+    have ended something that these wait for. `may_finish`: the calls in `stop` that have an undo.
+    Tell them to stop, but do not interrupt them."""
 
     cancel: list[AttemptAnswer]
     stop: list[AttemptAnswer]
     drain: bool
     tell_again: bool = False
     woken: list[AttemptAnswer] = []
+    may_finish: list[AttemptAnswer] = []
 
 
 class OutputLimitAnswer(Answer):

@@ -268,7 +268,10 @@ class PollLink:
         self._trouble.over()
         beat = read(response.body, HeartbeatAnswer)
         runner.cancel([(int(item.job_id), item.attempt) for item in beat.cancel])
-        runner.stop([(int(item.job_id), item.attempt) for item in beat.stop])
+        runner.stop(
+            [(int(item.job_id), item.attempt) for item in beat.stop],
+            [(int(item.job_id), item.attempt) for item in beat.may_finish],
+        )
         outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
         wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
         if beat.tell_again:

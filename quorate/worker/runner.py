@@ -50,6 +50,7 @@ class Runner(JobTasks):
         self._alarm: LoopAlarm | None = None
         self._hand_over: Callable[[list[Key]], None] = lambda keys: None
         self._blocker = ""  # the name of the task that the alarm has found holding up the loop
+        self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[Running], None] = self.abandon
         self.works_until: Callable[[float], None] = lambda _: None  # hears how long jobs may run
 
@@ -201,9 +202,14 @@ class Runner(JobTasks):
         """The cluster cancelled these: stop them, no result is wanted."""
         self._stop_keys(keys, CANCELLED)
 
-    def stop(self, keys: Iterable[Sequence[int]]) -> None:
-        """The cluster wants these to end and to say how; a result counts if there is one."""
+    def stop(self, keys: Iterable[Sequence[int]], may_finish: Iterable[Sequence[int]] = ()) -> None:
+        """The cluster wants these to end and to say how; a result counts if there is one. Plain
+        functions in `may_finish` are not interrupted, because only a completed call is undone."""
         self._stop_keys(keys, STOPPED)
+        for job_id, attempt in may_finish:
+            run = self.running.get((job_id, attempt))
+            if run is not None and run.stop_reason == STOPPED and not run.interrupted:
+                run.may_finish = run.kind.executor.is_plain and not self._is_releasing
 
     def drop(self, keys: Iterable[Sequence[int]]) -> None:
         """These belong to another worker by now: stop them, drop their results."""
@@ -211,6 +217,7 @@ class Runner(JobTasks):
 
     def release_all(self) -> None:
         """Stops everything that runs and hands it back."""
+        self._is_releasing = True
         for run in list(self.running.values()):
             self._stop(run, RELEASED)
 
@@ -221,6 +228,7 @@ class Runner(JobTasks):
                 self._stop(run, reason)
 
     def _stop(self, run: Running, reason: str) -> None:
+        run.may_finish = False
         if run.stop_reason is not None:
             # The first reason decides the result, unless no result is wanted any more.
             if reason in (CANCELLED, STALE):
@@ -266,7 +274,9 @@ class Runner(JobTasks):
         now = self._loop.time()
         self._warn_if_blocked(now)
         for run in [run for run in self._stopping.values() if run.started]:
-            if not run.is_late and now - run.stop_since >= COOPERATIVE_SECONDS:
+            if run.may_finish and now < (run.stop_at or math.inf):
+                run.stop_since = run.insisted_at = now  # Its time to stop has not begun yet.
+            elif not run.is_late and now - run.stop_since >= COOPERATIVE_SECONDS:
                 run.is_late = True
                 self._outbox.overrun(run.key)
                 self._interrupt(run)

@@ -65,6 +65,7 @@ class Running(msgspec.Struct, eq=False):
     settled: bool = False  # its result was given already, though it still takes the slot
     made: Context | None = None
     origin: str = ""  # the trace in which the job was submitted
+    may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
 
     def context(self) -> Context:
         """The one Context of this attempt; from any thread."""

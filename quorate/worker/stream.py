@@ -254,7 +254,7 @@ class StreamLink:
             elif isinstance(frame, from_node.Cancel):
                 runner.cancel(frame.keys)
             elif isinstance(frame, from_node.Stop):
-                runner.stop(frame.keys)
+                runner.stop(frame.keys, frame.may_finish)
             elif isinstance(frame, from_node.Woken):
                 wake(runner.running, frame.keys)
             elif isinstance(frame, from_node.Members):

@@ -29,6 +29,7 @@ from cluster.api.workers.frames import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.measures import measure_end
 from cluster.api.workers.resource import parse_own, unknown_worker
 from cluster.machine import views
+from cluster.machine.durable.stopping_calls import may_finish
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
@@ -159,12 +160,14 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
         raise unknown_worker(worker_id) from None
     registry.overrunning(worker_id, over)
     registry.has_shown(worker_id, WHO.get().id)
+    calls = [each for each in beat.stopping if may_finish(call.services.raft.state, each[0])]
     return HeartbeatAnswer(
         await attempt_answers(call.services, beat.gone),
         await attempt_answers(call.services, beat.stopping),
         beat.drains,
         beat.tells_again,
         await attempt_answers(call.services, beat.woken),
+        await attempt_answers(call.services, calls),
     )
 
 

@@ -33,6 +33,7 @@ from cluster.api.workers.frame_queue import FrameQueue
 from cluster.api.workers.frames import BadFrame, Results
 from cluster.api.workers.measures import StreamMeasures
 from cluster.api.workers.reports import ReportIntake
+from cluster.machine.durable.stopping_calls import may_finish
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.model import WorkerSpec
@@ -176,7 +177,9 @@ class Connection:
         self._outbox.put(encode(from_node.Cancel(attempts)))
 
     def send_stop(self, attempts: list[Attempt]) -> None:
-        self._outbox.put(encode(from_node.Stop(attempts)))
+        calls = [each for each in attempts if may_finish(self.services.raft.state, each[0])]
+        # Without such calls the frame has only the fields that it has always had.
+        self._outbox.put(encode(from_node.Stop(attempts, calls) if calls else ("stop", attempts)))
 
     def send_woken(self, attempts: list[Attempt]) -> None:
         if self._wakes:

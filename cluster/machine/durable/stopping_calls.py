@@ -32,6 +32,16 @@ def must_report(state: State, job_id: int) -> bool:
     return any(row.calls[job_id].undo is not None for row in callers)
 
 
+def may_finish(state: State, job_id: int) -> bool:
+    """Whether this job is a call with an undo that was asked to stop. Its worker must not interrupt
+    it, because work that it has done would then never be undone."""
+    job = state.tables.jobs.row(job_id) if len(state.tables.callers) else None
+    if state.level < ISOLATION or job is None or job.extra is None or not job.extra.stop_by_ms:
+        return False
+    callers = state.tables.callers.callers_of(job_id)
+    return any(row.calls[job_id].undo is not None for row in callers)
+
+
 def ask_to_stop(state: State, job: Job, effects: Effects) -> None:
     """The job runs. It is not retried after this attempt."""
     extra = extra_of(job)

@@ -63,9 +63,11 @@ class Cancel(Struct, array_like=True, tag="cancel"):
 
 class Stop(Struct, array_like=True, tag="stop"):
     """Attempts to stop within 30 seconds; how each of them ended is awaited. Until then they keep
-    their locks and limits, and the next run of their schedule waits. A result may still count."""
+    their locks and limits, and the next run of their schedule waits. A result may still count.
+    `may_finish`: the calls among them that have an undo. They are told, but not interrupted."""
 
     keys: list[Attempt]
+    may_finish: list[Attempt] = []
 
 
 class Woken(Struct, array_like=True, tag="woken"):

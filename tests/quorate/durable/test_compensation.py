@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 from typing import Any
 
@@ -237,3 +238,36 @@ async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left
         assert (await app.client.jobs.get(job.id)).status == "cancelled"
     assert [each for each in done if each != "undo"] == ["charged", "refund"]
     assert done.count("undo") == 1
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+async def test_a_plain_call_with_an_undo_is_not_interrupted(
+    protocol: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 0.0)
+    began, undone = threading.Event(), asyncio.Event()
+    async with local_node() as url:
+        app = Scheduler(url)
+        await app.client.upgrade()
+
+        @app.task()
+        def charge(ctx: Context) -> None:
+            began.set()
+            while not ctx.cancelled:
+                time.sleep(0.01)
+            time.sleep(0.3)  # The worker checks several times whether to interrupt it.
+
+        @charge.undo()
+        async def refund(job: EndedJob) -> None:
+            undone.set()
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            await ctx.call("charge", charge)
+
+        async with Worker(app, protocol=protocol):
+            job = await order.submit()
+            await asyncio.to_thread(began.wait, 20)
+            await job.cancel()
+            await asyncio.wait_for(undone.wait(), 20)
+        await app.close()
