@@ -28,7 +28,7 @@ from . import clean_up, names, raised, sending, timers
 from .decisions import CUT_OFF, JOB_CANCELLED, TIMED_OUT, TOOK_OVER, Decision
 from .idle import steps_of
 from .names import Name, StepNameError
-from .past import SLEPT, Past
+from .past import OLDER_MESSAGE, SLEPT, Past
 from .plain import STOP_SECONDS, waiting_call
 from .recall import TURNS, TURNS_MAX, Recall, turns
 from .results import StepRefused, decoder_of, read_as, text_of
@@ -106,6 +106,7 @@ class Function:
         self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
+        self._unclaimed: frozenset[int] = frozenset()  # Message ids, as reported to the cluster.
         # For each receive that has rejected a message: the wait at which it goes on if it is
         # cancelled and called again.
         self.next_receives: dict[bytes, Name] = {}
@@ -131,6 +132,8 @@ class Function:
                     if before:
                         await asyncio.wait(before)
                     self.waits.tell(key)
+        if self._abandoned:
+            self._report_unclaimed()
         if self._is_cancel_due:
             self._spawn(self._cancel_when_possible())
 
@@ -211,6 +214,8 @@ class Function:
         self.waits.holds = self._past.holds
         if not (self._past.seen or self._past.opened):
             await self._wait_for_room()  # The room that is left is for functions that have begun.
+        for key in self._past.older_messages:
+            self._abandoned[key] = None
         self._knows_past = True
         if self.expects_past:
             self.expects_past = False
@@ -293,6 +298,8 @@ class Function:
             await self.save_decisions()
         if self._is_refused and not (self._is_finishing and call.kind == "step"):
             await self._refuse()
+        if self._abandoned:
+            self._report_unclaimed()
         if not self._is_new:
             self._is_new = True
             self._held.clear()
@@ -579,7 +586,12 @@ class Function:
     @property
     def needs_finish(self) -> bool:
         """Whether `finish` would do anything."""
-        return self.is_unfinished or bool(self._receives) or self._context.is_cleaning_up
+        return (
+            self.is_unfinished
+            or bool(self._receives)
+            or self._context.is_cleaning_up
+            or bool(self._past.older_messages)
+        )
 
     async def finish(
         self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
@@ -955,18 +967,33 @@ class Function:
         if not self._is_lost:
             self._linger(said.name, self._flush(said))
 
+    def _report_unclaimed(self) -> None:
+        """Tells the cluster which messages have reached only cancelled receives. They count as
+        undelivered if the job is cancelled, which the function may never learn."""
+        if self.store.is_alone:
+            return
+        saved = self._past.saved
+        held = (saved[key].message_id for key in self._abandoned if key in saved)
+        known, self._unclaimed = self._unclaimed, frozenset(int(each) for each in held if each)
+        if not known <= self._unclaimed:  # A receive has taken one over: 0 withdraws all reports.
+            self.say_in_background(Said("give_back", wait=0))
+            known = frozenset()
+        for message_id in sorted(self._unclaimed - known):
+            self.say_in_background(Said("give_back", wait=message_id))
+
     async def _give_back_messages(self) -> None:
         """Messages that reached only cancelled receives become unread again. No replay follows
         that could take them over, because the function has returned or begins again."""
         receives, self._receives = self._receives, {}
-        if not receives or self._is_lost:
+        if not (receives or self._abandoned) or self._is_lost:
             return
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or self._past.opened.get(key, (0, 0.0))[0]
             if number and (key not in self._abandoned or key in self._past.opened):
                 await self.store.say(Said("close", key, wait=number))
-        await self.look()
-        for key in receives:
+        if receives:
+            await self.look()
+        for key in {**receives, **self._abandoned}:
             if (found := self._past.saved.get(key)) is not None and found.message_id:
                 await self.store.say(Said("give_back", key, wait=int(found.message_id)))
 
@@ -1058,6 +1085,8 @@ class Function:
                 await self._replay(call, found.number)
             self._abandoned.pop(call.key, None)
             self._receives.pop(call.key, None)
+            if self._unclaimed:
+                self._report_unclaimed()
         return None if found is None or found.status == "missed" else found
 
     async def _wait_for(
@@ -1081,6 +1110,23 @@ class Function:
         next wait for that event gets it."""
         if not wanted.events:
             return None
+        saved, left = self._past.saved, await self._left_for(wanted)
+        if left and wanted.kind == "receive":
+            held = {saved[key].event for key in left}
+            if others := tuple(topic for topic in wanted.events if topic not in held):
+                self._fetch_oldest_message(others)
+                left = await self._left_for(wanted)
+        if not left:
+            return None
+        source = min(left, key=lambda key: int(saved[key].message_id or saved[key].number))
+        del self._abandoned[source]
+        found = call.result = saved.pop(source)
+        of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
+        await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
+        return found
+
+    async def _left_for(self, wanted: Said) -> list[bytes]:
+        """The cancelled waits that have got what this wait wants."""
         saved = self._past.saved
         if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
             if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
@@ -1090,15 +1136,18 @@ class Function:
                 if key not in saved and key not in self.used and key not in self._lingering:
                     self._abandoned.pop(key, None)
         left = [key for key in self._abandoned if key in saved and key not in self.used]
-        left = [key for key in left if _satisfies(saved[key], wanted)]
-        if not left:
-            return None
-        source = min(left, key=lambda key: saved[key].number)
-        del self._abandoned[source]
-        found = call.result = saved.pop(source)
-        of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
-        await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
-        return found
+        return [key for key in left if _satisfies(saved[key], wanted)]
+
+    def _fetch_oldest_message(self, topics: tuple[str, ...]) -> None:
+        """Opens a receive and cancels it at once. Its message, if it gets one, may be older than
+        those of the other cancelled receives."""
+        self._last_wait = number = self._last_wait + 1
+        key = names.key_of((OLDER_MESSAGE, number))
+        self._abandoned[key] = None
+        self.say_in_background(
+            Said("receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number)
+        )
+        self.say_in_background(Said("close", key, wait=number))
 
     async def _ended(self, call: _Call, due: float) -> StepView | None:
         key = call.key

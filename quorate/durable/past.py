@@ -19,6 +19,10 @@ from .store import Store
 
 SLEPT = b"true"  # of a sleep that had company: it tells when the function woke up
 
+# The first part of the name of a receive that only looks for an older message than a cancelled
+# receive has got. No call has that name, so its message is for whichever receive takes it over.
+OLDER_MESSAGE = "(older message)"
+
 
 class Past:
     """Of one attempt, which reads it once and then what is new. Results are kept until they are
@@ -29,6 +33,7 @@ class Past:
         self.saved: dict[bytes, StepView] = {}  # and not asked for yet
         self.opened: dict[bytes, tuple[int, float]] = {}  # waits: their numbers, and until when
         self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
+        self.older_messages: list[bytes] = []  # See `OLDER_MESSAGE`.
         self.has_clean_up = False  # The cluster knows that the function has clean-up steps.
         self.cancellation = 0  # The number of the record that says that the job is cancelled.
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
@@ -87,6 +92,8 @@ class Past:
                 self.saved[key] = item
             if item.kind == "step":
                 self.last_step = item.number
+            elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
+                self.older_messages.append(key)
         elif decision.kind != TOOK_OVER:
             self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
         elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:

@@ -63,8 +63,9 @@ class Move(Request):
 
     `receive` is a `wait` for a message whose topic is among `events`. `reply` and `reject` answer
     the message whose id is `wait`, with `value`, and `give_back` makes it unread again if this
-    attempt ends the job or begins again. `publish` sets the state that `events` names to `value`.
-    After `close_mailbox` messages are refused."""
+    attempt ends the job or begins again; with the id 0 it withdraws earlier `give_back` moves.
+    `publish` sets the state that `events` names to `value`. After `close_mailbox` messages are
+    refused."""
 
     job_id: JobId
     attempt: AttemptNumber

@@ -200,7 +200,8 @@ class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
 
 
 class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
-    """The receive that got this message was cancelled, and no later one has taken it over."""
+    """The receive that got this message was cancelled, and no later one has taken it over. The id
+    0 withdraws the earlier moves of this kind."""
 
     message_id: Id
 

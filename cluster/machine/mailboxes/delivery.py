@@ -116,7 +116,9 @@ def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> R
 
 def _note_unclaimed(state: State, job: Job, message_id: int) -> None:
     box = mailbox_of(state, job.id)
-    if box is not None and message_id in box.received:
+    if box is not None and not message_id:
+        box.unclaimed = ()
+    elif box is not None and message_id in box.received:
         earlier = box.unclaimed if box.unclaimed_attempt == job.attempt else ()
         box.unclaimed, box.unclaimed_attempt = tuple(sorted({*earlier, message_id})), job.attempt
 

@@ -32,6 +32,7 @@ from quorate import (
     Worker,
 )
 from quorate.cli.command_line import run
+from quorate.durable.store import Patience, Store
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 
 app = Scheduler()
@@ -280,7 +281,7 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
 
 def stall_once(ctx: Context, kind: str) -> asyncio.Event:
     """The first move of this kind reaches the node, and its answer never comes. Sets the event."""
-    store = ctx.step_store()
+    store: Store = ctx.recorder.store if isinstance(ctx, ContextStub) else ctx.step_store()
     say, said = store.say, asyncio.Event()
 
     async def say_and_stall(move: Any) -> Any:
@@ -350,6 +351,62 @@ async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Schedul
         await worked.wait()
     async with Worker(live):
         assert await handle.result(30) == 7
+
+
+@pytest.mark.parametrize("stays", [True, False])
+@pytest.mark.parametrize("receives", [None, "loser", "other"])
+async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
+    live: Scheduler, monkeypatch: pytest.MonkeyPatch, receives: str | None, stays: bool
+) -> None:
+    if not stays:
+        monkeypatch.setattr(Store, "patience", Patience(0.01, 0.01, 0.0))
+
+    @live.task()
+    async def racing(ctx: Context) -> None:
+        await cancel_receive(ctx, "loser", "receive")
+        await ctx.run("work", int)
+        if receives:
+            await ctx.receive(receives, int, timeout="1h")
+        await ctx.receive("end", topic="end", timeout="1h")
+
+    handle = await racing.submit()
+    await handle.send(1)
+    await handle.send(2)
+    async with Worker(live):
+        await until_receiving(handle, "end")
+        async with asyncio.timeout(20):
+            while not stays and (await handle.job()).status == "running":
+                pass
+        await live.client.jobs.cancel(handle.id)
+        await handle.wait()
+    assert await statuses(handle) == ["received" if receives else "undelivered", "undelivered"]
+
+
+@pytest.mark.parametrize("fails_after", [None, 0, 1, 2])
+@pytest.mark.parametrize("topics", ["aba", "baa", "aab"])
+async def test_a_cancelled_receive_does_not_change_the_order_of_topics(
+    live: Scheduler, topics: str, fails_after: int | None
+) -> None:
+    @live.task(max_retries=0)
+    async def racing(ctx: Context) -> list[Any]:
+        await cancel_receive(ctx, "loser", "receive", "b")
+        got = list[Any]()
+        for number in range(4):
+            message = await ctx.receive(number, int, topic=["a", "b"], timeout=0)
+            got.append(message and message.payload)
+            if number == fails_after and ctx.attempt == 1:
+                raise RuntimeError("deploy")
+        return got
+
+    handle = await racing.submit()
+    for number, topic in enumerate(topics):
+        await handle.send(number, topic=topic)
+    async with Worker(live):
+        if fails_after is not None:
+            await handle.wait()
+            await live.client.jobs.retry(handle.id)
+        assert await handle.result(30) == [0, 1, 2, None]
+    assert await statuses(handle) == ["received"] * 3
 
 
 async def test_text_in_a_message_is_never_a_secret(live: Scheduler) -> None:
@@ -426,6 +483,19 @@ async def test_a_stub_has_a_mailbox(runner: Callable[..., Any]) -> None:
     assert stub.mailbox.replies == {ids[0]: {"cents": 2}, ids[3]: {"cents": 5}}
     assert [*stub.mailbox.rejections] == ids[1:3]
     assert (stub.mailbox.state, stub.mailbox.unread) == ({"balance": 5}, ["other"])
+
+
+async def test_a_stub_keeps_the_order_of_topics_after_a_cancelled_receive() -> None:
+    @Scheduler().task()
+    async def racing(ctx: Context) -> list[Any]:
+        await cancel_receive(ctx, "loser", "receive", "b")
+        got = [await ctx.receive(number, topic=["a", "b"], timeout=0) for number in range(4)]
+        return [each and each.payload for each in got]
+
+    stub = ContextStub()
+    for number, topic in enumerate("aba"):
+        stub.mailbox.send(number, topic=topic)
+    assert await run_task(racing, context=stub) == [0, 1, 2, None]
 
 
 async def test_eager_delivers_messages() -> None:
