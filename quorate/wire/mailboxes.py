@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from .base import Answer, JsonValue, Request, Time, choice
 from .jobs import JobRequest, UniqueKey
 from .parsing.job_fields import Label
+from .rules import (
+    Broken,
+    Rule,
+    Rules,
+    Schema,
+    exactly_one,
+    given,
+    left_out,
+    needs,
+    unless,
+    with_fields,
+    within,
+)
 
 DEFAULT_TOPIC = "default"
 VALUE_BYTES_MAX = 256 << 10  # of a message, a reply or a published value, as JSON
@@ -30,10 +43,39 @@ class MessageRequest(Request):
     expects_reply: bool = False
 
 
+def _cannot_start(request: Any) -> Broken | None:
+    """What a job must be like to be started by a message."""
+    job = request.job
+    if job.unique_key is None:
+        return "/job/unique_key", "The job needs a key, by which later messages find it."
+    if job.on_conflict != "return":
+        text = "The job that has the key gets the message. Leave `on_conflict` out."
+        return "/job/on_conflict", text
+    for field in ("schedule", "depends_on"):
+        if getattr(job, field):
+            return f"/job/{field}", f"A job that a message starts cannot have `{field}`."
+    return None
+
+
+def _startable(kind: type) -> Schema:
+    fields = given(JobRequest, "unique_key") | left_out(JobRequest, "on_conflict", "schedule")
+    fields["depends_on"] = {"maxItems": 0}
+    return unless({"job": with_fields(fields, "unique_key")})
+
+
 class AddressedMessageRequest(MessageRequest):
     """A message for the live job of `task` that has `unique_key`. `queue` chooses among jobs with
     the same key in several queues. Or a message for `job`, which is submitted in the same atomic
     step unless a job has its `unique_key` already."""
+
+    RULES = Rules(
+        exactly_one("task", "job", told="Give either `task` and `unique_key`, or `job`."),
+        needs("task", "unique_key", "Name the recipient's `unique_key`, too."),
+        needs("unique_key", "task"),
+        needs("queue", "task"),
+        within("job"),
+        Rule(_cannot_start, _startable, about="job"),
+    )
 
     task: Label | None = None
     unique_key: UniqueKey | None = None

@@ -19,7 +19,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.queues import apart, require_queue
 from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS
 from cluster.api.access.tenants import own
-from cluster.api.errors import ProblemError, refusal, require_level, require_rules
+from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_left import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
@@ -102,8 +102,6 @@ async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> we
     command, services, body = _command(call), call.services, call.body
     result = _answered_before(services, command)
     if result is None and body.job is not None:
-        if (body.task, body.unique_key, body.queue) != (None, None, None):
-            raise refuse("/job", "Give either `job`, or `task` and `unique_key`, but not both.")
         command, result = await _submit_or_send(services, command, body.job)
     elif result is None:
         command = _to_live_job(services, command, body)
@@ -139,9 +137,7 @@ def _answered_before(services: Services, command: SendMessage) -> Result | None:
 def _to_live_job(
     services: Services, command: SendMessage, body: wire.AddressedMessageRequest
 ) -> SendMessage:
-    if body.task is None or body.unique_key is None:
-        pointer = "/task" if body.task is None else "/unique_key"
-        raise refuse(pointer, "Name the recipient with `task` and `unique_key`, or with `job`.")
+    assert body.task is not None and body.unique_key is not None  # by the rules of the request
     found = {
         view.id: view.spec.queue
         for job_id in holders(services, body.unique_key, body.task)
@@ -165,7 +161,6 @@ async def _submit_or_send(
 ) -> tuple[SendMessage, Result]:
     """The state machine decides whether the job is created. The look at the key here only keeps a
     full queue from refusing a message for a job that exists."""
-    require_rules(job, "/job")
     job = with_defaults(services, job)
     group = await _group_of(services, job)
     keys, notes = keys_of(job), notes_of(job)
@@ -193,14 +188,6 @@ async def _submit_or_send(
 
 async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     """Raises ProblemError."""
-    if job.unique_key is None:
-        raise refuse("/job/unique_key", "The job needs a key, by which later messages find it.")
-    if job.on_conflict != "return":
-        text = "The job that has the key gets the message. Leave `on_conflict` out."
-        raise refuse("/job/on_conflict", text)
-    for field in ("schedule", "depends_on"):
-        if getattr(job, field):
-            raise refuse(f"/job/{field}", f"A job that a message starts cannot have `{field}`.")
     try:
         group = apart(group_alone(job, services.clock.now_ms(), services.settings))
     except ProblemError as problem:

@@ -74,6 +74,8 @@ def _advance(
     """0 if it is booked, also by an earlier request."""
     job = state.tables.jobs.row(move.job_id)
     if job is None:
+        if state.level >= ISOLATION and move.job_id in state.tables.jobs:
+            return Rejected.STALE_ATTEMPT  # it is pending in a block, and a row would get this too
         return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
     is_held = job.state == lifecycle.RUNNING and job.attempt == move.attempt
     if not is_held or worker_id not in (0, job.worker_id):
