@@ -13,13 +13,20 @@ from tests.e2e.test_members import newcomer
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 
-async def replace_all(cluster: LocalCluster) -> list[NodeChild]:
-    """Each as soon as the one before is done, by somebody who knows where the machines are."""
+async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[NodeChild]:
+    """One after the other, by an operator who knows where the machines are. A client needs about a
+    second to discover a member, and a fast machine replaces all three in less. So an old node stops
+    only when each of the clients' `address_lists` has its successor."""
     first = list(cluster.nodes)
     for old in first:
         heir = await newcomer(cluster)
         async with Client([node.url for node in cluster.nodes if node.is_running]) as operator:
             await operator.members.replace(old.raft, heir.raft)
+
+        async def is_discovered(url: str = heir.url) -> bool:
+            return all(url in addresses for addresses in address_lists)
+
+        await cluster.until(is_discovered, f"the clients to discover {heir.name}")
         await old.stop()
     return cluster.nodes[len(first) :]
 
@@ -33,7 +40,7 @@ async def test_workers_and_clients_outlive_all_machines_that_they_were_told_of(
     try:
         await client.stats()
         await asyncio.to_thread(blocking.stats)
-        new = await replace_all(cluster)
+        new = await replace_all(cluster, client.transport.nodes, blocking.transport.nodes)
         leader = await cluster.leader()
         assert leader in new
         await leader.kill()
