@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 import shutil
 import threading
@@ -90,6 +91,16 @@ class KeptPast:
 
     def keep_segment(self, path: Path, base_index: int) -> None:
         self._keep(path, f"{path.stem}-{base_index:020d}{path.suffix}")
+
+    def sync(self) -> None:
+        """Makes the moves into this folder durable. A sync of the folder that a file has left is
+        not enough for that."""
+        with contextlib.suppress(OSError):
+            descriptor = os.open(self._folder, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
 
     def keep_snapshot(self, path: Path) -> None:
         self._keep(path, path.name)

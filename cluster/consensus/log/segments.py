@@ -169,6 +169,8 @@ class SegmentFiles:
             segment = self._segments.pop(0)
             if self.past is not None:
                 self.past.keep_segment(segment.path, segment.base_index)
+                if self._fsync:
+                    self.past.sync()
             self._storage.remove(segment.path)
             if self._fsync:
                 self._storage.sync_folder(self._folder)

@@ -80,3 +80,28 @@ def test_what_stands_before_a_gap_is_of_no_use(tmp_path: Path) -> None:
     keeper.break_off(50)
     assert past.BROKEN.fullmatch(next((tmp_path / FOLDER).iterdir()).name)
     assert kept_in(tmp_path / FOLDER) == ([], [])
+
+
+async def test_each_move_of_a_journal_file_is_durable_before_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A rename is durable only when both folders are synced. If a loss of power undid one move but
+    not the next, the journal would have a gap, and the node would not start."""
+    files_at_sync: set[int] = set()
+    fsync = os.fsync
+
+    async with running(tmp_path, 1, **{**KEEPS, "fsync": True}) as cluster:
+        past = cluster.nodes[0].config.data_dir / FOLDER
+
+        def watched(descriptor: int) -> None:
+            if past.is_dir() and os.path.samestat(os.fstat(descriptor), past.stat()):
+                files_at_sync.add(len(list(past.glob("*.seg"))))
+            fsync(descriptor)
+
+        monkeypatch.setattr(os, "fsync", watched)
+        for turn in range(6):
+            await cluster.commit(*entries(40 * turn, 40))
+            await cluster.nodes[0].consensus.snapshot_now()
+    moved = len(list(past.glob("*.seg")))
+    assert moved > 1
+    assert files_at_sync == set(range(1, moved + 1))
