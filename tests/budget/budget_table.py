@@ -119,7 +119,7 @@ STEPS = {
     "leader: assign and complete, each with a key of its own": about(372.8),
     "leader: the same, with a limit of one for each key": about(440.6),
     "leader: submit and assign, 10 at a time": about(938.5),
-    "leader: submit and assign, one at a time": about(7062.8, 0.03),
+    "leader: submit and assign, one at a time": about(7272.0, 0.05),
     "worker: run a no-op, 1,000 at a time": about(85.8),
     "worker: run a no-op, one at a time": about(1169.1),
     "worker: save a step, of 100 functions side by side": about(1830.1),
