@@ -44,7 +44,7 @@ from .requests import (
 )
 from .resources.schedules import ScheduleSpec
 from .schedule_options import ScheduleOptions, schedule_fields
-from .sync import LoopThread, SyncHandle, blocking_view
+from .sync import LoopThread, Runner, SyncHandle, blocking_view
 from .tasks import Task
 from .transport import node_list
 from .wire.schedules import ScheduleView
@@ -373,7 +373,7 @@ class Scheduler:
         if outbox is not None and self.client.has_outbox:
             return outboxes.submit_sync([job_request(name, payload, options)], outbox)[0]
         client, thread = self.sync_parts()
-        return SyncHandle(thread.run(client.submit(name, payload, **options)), thread)
+        return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
 
     async def submit_many(self, jobs: Iterable[AnyJob], *, outbox: Any = None) -> list[Handle[Any]]:
         """Submits in one round trip: `task.job(...)`, `(name, payload)` or
@@ -393,7 +393,7 @@ class Scheduler:
         if outbox is not None and self.client.has_outbox:
             return outboxes.submit_sync(requests, outbox)
         client, thread = self.sync_parts()
-        handles = thread.run(client.submit_many(requests))
+        handles = thread.call(client.submit_many(requests))
         return [SyncHandle(handle, thread) for handle in handles]
 
     def _request(self, job: AnyJob) -> JobRequest:
@@ -430,11 +430,14 @@ class Scheduler:
         return cast("SyncMessages", blocking_view(self.sync_parts, "messages"))
 
     def sync_parts(self) -> tuple[Client, LoopThread]:
-        """A client of its own on a private loop thread, for code without an event loop."""
+        """The client for code without an event loop, and the runner of its coroutines."""
+        parts = self._sync
+        if parts is not None and parts[1].is_alive:
+            return parts
         with self._sync_lock:  # the first calls may come from many threads of a web server
             if self._sync is None or not self._sync[1].is_alive:
                 client = self._new_client()
-                self._sync = client, LoopThread(client.close)
+                self._sync = client, Runner(client)
             return self._sync
 
     async def close(self) -> None:

@@ -185,6 +185,14 @@ def _warn(warnings: Sequence[str]) -> None:
             logger.warning("no worker can take %s", warning)
 
 
+async def submit_one(transport: Transport, request: JobRequest) -> str:
+    """Submits one job in a request of its own. Raises what the server said about the job."""
+    (job_id,), errors = await _post_readable(transport, texts_of((request,)))
+    if errors or job_id is None:
+        raise errors.get(0) or QuorateError("the node gave neither an id nor an error for this job")
+    return job_id
+
+
 async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> list[str]:
     """Submits in as few requests as the limits allow. BatchRefused if any job was refused, also
     because a later request failed: whoever repeated them all would submit the first ones twice."""

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from msgspec import UNSET
 
 from .attempts.offspring import submitted
-from .batching import Existing, Submitter, is_new, submit_all
+from .batching import Existing, Submitter, is_new, submit_all, submit_one
+from .connection.blocking import is_blocking
 from .connection.credentials import Credentials
 from .connection.loops import PerLoop
 from .errors import BatchRefused
@@ -24,7 +25,7 @@ from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
 from .transport import Consistency, Transport
-from .waiting import Waiter
+from .waiting import BlockingWaiter, Waiter
 from .watchers import submitting
 from .wire.cluster import TransferRequest, UpgradeRequest
 
@@ -139,6 +140,7 @@ class Client:
                 lambda job_id, seconds: self.jobs.get(job_id, wait=seconds), self.jobs.status_many
             )
         )
+        self._blocking_waiter = BlockingWaiter(self._waiters.get, self.jobs.get)
         self._submitters = PerLoop(lambda: Submitter(self.transport))
 
     if not TYPE_CHECKING:  # which knows all attributes there are
@@ -157,9 +159,9 @@ class Client:
             return [*super().__dir__(), *Client.__annotations__]
 
     @property
-    def waiter(self) -> Waiter:
-        """Of the running event loop."""
-        return self._waiters.get()
+    def waiter(self) -> Waiter | BlockingWaiter:
+        """Of the running event loop, or of blocking calls."""
+        return self._blocking_waiter if is_blocking() else self._waiters.get()
 
     async def __aenter__(self) -> Self:
         return self
@@ -181,7 +183,10 @@ class Client:
         """Submits a prepared request, coalesced like `submit`."""
         (sent,) = await self._large_payloads.stored((request,))
         with submitting((sent,)):
-            job_id = await self._submitters.get().submit(sent)
+            if is_blocking():
+                job_id = await submit_one(self.transport, sent)
+            else:
+                job_id = await self._submitters.get().submit(sent)
         if sent is not request:
             await self._large_payloads.mark_used((request,), (sent,), (job_id,))
         (job_id,) = await submitted(self.jobs, self.transport, (sent,), [job_id])

@@ -5,7 +5,6 @@ Holds no state of the job; every question goes to the cluster, so a handle never
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -15,7 +14,8 @@ import msgspec
 
 from .attempts.endless import unless_endless
 from .attempts.offspring import awaited
-from .context import waiting_for_others
+from .connection.blocking import now
+from .context import CURRENT, waiting_for_others
 from .durations import Duration, to_seconds
 from .errors import (
     Conflict,
@@ -162,6 +162,8 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
         A job that no worker can take is a warning in the log, with what would help. A job that
         waits without a timeout for one which needs its own end gets Deadlock, or TooManyWaiting."""
+        if CURRENT.get(None) is None:  # Outside of jobs, no wait can cause a deadlock.
+            return await self._wait(timeout)
         with waiting_for_others(), awaited(self.client.jobs.cancel_many, self.id):
             try:
                 async with unless_endless(self.client.transport, timeout, job_id=self.id):
@@ -180,11 +182,11 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         return kind(message, job_id=self.id, error_type=error_type, attempt=attempt)
 
     async def _wait(self, timeout: Duration | None) -> JobView:
-        loop, waiter = asyncio.get_running_loop(), self.client.waiter
-        give_up_at = None if timeout is None else loop.time() + to_seconds(timeout)
+        waiter = self.client.waiter
+        give_up_at = None if timeout is None else now() + to_seconds(timeout)
         longest, trouble = FIRST_LOOK_SECONDS, ""
         while True:
-            left = WAIT_SECONDS if give_up_at is None else give_up_at - loop.time()
+            left = WAIT_SECONDS if give_up_at is None else give_up_at - now()
             is_crowded = waiter.is_crowded
             seconds = max(0.0, min(WAIT_SECONDS if is_crowded else longest, left))
             view = await waiter.wait(self.id, seconds)
@@ -192,7 +194,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
                 return view
             if view.reason == "no_worker" and seconds > 0 and not (trouble or is_crowded):
                 trouble = await self._tell_trouble(view)
-            if give_up_at is not None and loop.time() >= give_up_at:
+            if give_up_at is not None and now() >= give_up_at:
                 why = trouble or view.reason or ""
                 raise ResultTimeout(f"job {self.id} is still {view.status}{why and f': {why}'}")
             longest = WAIT_SECONDS

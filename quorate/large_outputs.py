@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from .connection.blocking import call_blocking
 from .errors import NonRetryable, QuorateError, Unavailable
 from .files import NewFile, make_folder
 from .payloads import decode_large
@@ -93,9 +94,7 @@ class LargeOutputs:
         stays as it is, or, if it `is_needed`, OutputElsewhere says what to set."""
         if not (self.address or is_needed) or not _may_refer(output):
             return output
-        from .executors.job_threads import run_apart
-
-        return await run_apart(lambda: self._loaded(output))
+        return await call_blocking(lambda: self._loaded(output))
 
     def _loaded(self, value: Any) -> Any:
         if isinstance(value, list):

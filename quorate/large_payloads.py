@@ -18,6 +18,7 @@ from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from . import payloads, secret
+from .connection.blocking import call_blocking, on_loop
 from .errors import NotFound, PayloadTooLarge
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs
 from .requests import JobRequest
@@ -66,6 +67,9 @@ class LargePayloads:
         known = await self._ask()
         if known is None:
             return requests
+        if len(requests) == 1:
+            return [await self._smaller(requests[0], known)]
+        await on_loop()
         found = list[JobRequest]()
         for start in range(0, len(requests), AT_ONCE):
             some = (self._smaller(each, known) for each in requests[start : start + AT_ONCE])
@@ -89,15 +93,17 @@ class LargePayloads:
         known. None: it was refused."""
         if sent is before:
             return
-        from .executors.job_threads import run_apart
-
         marks = [
             partial(self._outputs.mark_used, int(job_id), after.to_json())
             for was, after, job_id in zip(before, sent, job_ids, strict=True)
             if after is not was and job_id is not None
         ]
+        if len(marks) == 1:
+            await call_blocking(marks[0])
+            return
         for start in range(0, len(marks), AT_ONCE):
-            await asyncio.gather(*map(run_apart, marks[start : start + AT_ONCE]))
+            await on_loop()
+            await asyncio.gather(*map(call_blocking, marks[start : start + AT_ONCE]))
 
     async def _ask(self) -> _Known | None:
         """None: the nodes are older than this, and say what they think of it themselves."""
@@ -156,12 +162,10 @@ class LargePayloads:
         if len(value) > STORED_BYTES_MAX:
             told = f"the payload has {len(value)} bytes; {STORED_BYTES_MAX} are stored at most"
             raise PayloadTooLarge(told)
-        from .executors.job_threads import run_apart
-
         write: Callable[[], bytes] = partial(
             self._outputs.put_payload, known.now(), value, known.view.mark
         )
-        return await run_apart(write)
+        return await call_blocking(write)
 
 
 def _bytes(text: Raw) -> int:

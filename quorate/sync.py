@@ -1,6 +1,8 @@
-"""The client for code without an event loop: the same calls on a private loop thread.
+"""The client for code without an event loop.
 
-Not for use inside a running event loop; there the async client is the right one.
+A call runs the async client's coroutine in the calling thread, over a blocking socket. Only work
+that must go on in the background, such as renewing a lock or reading a stream, starts a thread with
+an event loop. Inside a running event loop, use the async client instead.
 """
 
 from __future__ import annotations
@@ -10,12 +12,15 @@ import atexit
 import concurrent.futures
 import inspect
 import os
+import sys
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from .connection.blocked_loops import warn_inside_loop
+from .connection.blocking import RUNNER
 from .durations import Duration
 from .errors import ClientClosed, ClosedMeanwhile
 from .handle import Handle
@@ -35,36 +40,45 @@ else:
 
 T = TypeVar("T")
 R = TypeVar("R")
+NOTICE_STOP_SECONDS = 0.1
 
 
 class LoopThread:
-    """One daemon thread that runs an event loop until `stop`, at the latest until exit.
+    """A daemon thread that runs an event loop from its first use until `stop`, or until exit.
 
     `closing` runs there last, so that a script that closes nothing leaves no connection open."""
 
     def __init__(self, closing: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._closing = closing
-        self.loop = asyncio.new_event_loop()
-        self._lock = threading.Lock()  # no call may begin once the end has
+        self._lock = threading.RLock()  # no call may begin once the end has
         self._is_stopped = False
-        self._thread = threading.Thread(
-            target=self.loop.run_forever, name="quorate-sync", daemon=True
-        )
-        self._thread.start()
-        atexit.register(self.stop)
+        self._pid = os.getpid()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     @property
     def is_alive(self) -> bool:
         """False after `stop`, and in a forked child, which has the loop but not its thread."""
-        return not self._is_stopped and self._thread.is_alive()
+        return not self._is_stopped and self._pid == os.getpid()
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Starts the thread if necessary. Raises ClientClosed if it is too late for that."""
+        with self._lock:
+            if self._loop is None:
+                if not self.is_alive:
+                    raise ClientClosed
+                self._loop = _start_loop(self._ended)
+                atexit.register(self.stop)
+            return self._loop
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Waits for `work`; an interrupt (Ctrl-C) here cancels it there.
+        """Runs any coroutine on the loop and waits for it. An interrupt (Ctrl-C) cancels it.
 
         Raises ClientClosed after `stop`, and ClosedMeanwhile when that comes while it waits."""
         warn_inside_loop(work)
         with self._lock:
-            if not self.is_alive:
+            if not self.is_alive or self._ended.done():
                 work.close()
                 raise ClientClosed
             future = asyncio.run_coroutine_threadsafe(work, self.loop)
@@ -76,16 +90,21 @@ class LoopThread:
             future.cancel()
             raise
 
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine of the client. `Runner` does that without the loop."""
+        return self.run(work)
+
     def stop(self) -> None:
         """Ends the calls under way, then the thread; idempotent."""
         atexit.unregister(self.stop)
+        if not self.is_alive:
+            return
         with self._lock:
             was_alive, self._is_stopped = self.is_alive, True
-        if was_alive:
-            asyncio.run_coroutine_threadsafe(self._end(), self.loop).result()
-            self.loop.call_soon_threadsafe(self.loop.stop)
-            self._thread.join()
-            self.loop.close()
+        if was_alive and self._loop is not None and not self._ended.done():
+            asyncio.run_coroutine_threadsafe(self._end(), self._loop).result()
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._ended.result()
 
     async def _end(self) -> None:
         calls = asyncio.all_tasks() - {asyncio.current_task()}
@@ -93,6 +112,80 @@ class LoopThread:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
         await self._closing()
+
+
+def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEventLoop:
+    """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
+    would count as running in all other greenlets, and Django would refuse their queries."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and not monkey.is_module_patched("threading"):
+        monkey = None
+    started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
+    made: list[asyncio.AbstractEventLoop | Exception] = []
+
+    def serve() -> None:
+        try:
+            made.append(loop := asyncio.new_event_loop())
+        except Exception as error:  # For example, the process has no file descriptors left.
+            made.append(error)
+            return
+        finally:
+            started.release()
+        try:
+            loop.run_forever()
+            loop.close()
+        finally:
+            ended.set_result(None)
+
+    started.acquire()
+    if monkey:
+        monkey.get_original("_thread", "start_new_thread")(serve, ())
+    else:
+        threading.Thread(target=serve, name="quorate-sync", daemon=True).start()
+    started.acquire()
+    if isinstance(made[0], Exception):
+        raise made[0]
+    return made[0]
+
+
+class Runner(LoopThread):
+    """Runs the coroutines of one client for blocking code."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client.close)
+        self._client = client
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs `work` in the calling thread. It must follow the rule of `connection.blocking`, as
+        all methods of the client do; `run` takes any coroutine."""
+        warn_inside_loop(work)
+        if self._is_stopped:
+            work.close()
+            raise ClientClosed
+        token = RUNNER.set(self)
+        try:
+            work.send(None)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        finally:
+            RUNNER.reset(token)
+        return self.run(work)  # It has awaited `on_loop()`, and a task resumes it from there.
+
+    def sleep(self, seconds: float) -> None:
+        """Raises ClosedMeanwhile soon after another thread has called `stop`."""
+        until = time.monotonic() + seconds
+        while not self._is_stopped:
+            left = until - time.monotonic()
+            if left <= 0:
+                return
+            time.sleep(min(left, NOTICE_STOP_SECONDS))
+        raise ClosedMeanwhile
+
+    def stop(self) -> None:
+        """Ends the calls in progress and closes the connections; idempotent."""
+        super().stop()
+        self._is_stopped = True
+        self._client.transport.close_sockets()
 
 
 def weak_call(method: Callable[[], None]) -> Callable[[], None]:
@@ -107,26 +200,16 @@ def weak_call(method: Callable[[], None]) -> Callable[[], None]:
 
 
 class _Own:
-    """A client and its thread, made anew in a forked child, which has neither."""
+    """A client and its runner. A forked child gets new ones."""
 
     def __init__(self, make: Callable[[], Client]) -> None:
         self._make = make
-        self._lock = threading.Lock()
         self._begin()
         os.register_at_fork(after_in_child=weak_call(self._begin))
 
     def _begin(self) -> None:
-        self._lock = threading.Lock()  # somebody may have held it when the process forked
-        client = self.client = self._make()
-        self._thread: LoopThread | None = None
-        self._closing = client.close
-
-    @property
-    def thread(self) -> LoopThread:
-        with self._lock:  # the first calls may come from many threads of a web server
-            if self._thread is None:
-                self._thread = LoopThread(self._closing)
-            return self._thread
+        self.client = self._make()
+        self.thread = Runner(self.client)
 
 
 class _Borrowed:
@@ -179,7 +262,7 @@ class _SyncView:
     def _blocking(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
             thread = self._own.thread
-            return _wrap(thread.run(getattr(self._target(), name)(*args, **kwargs)), thread)
+            return _wrap(thread.call(getattr(self._target(), name)(*args, **kwargs)), thread)
 
         call.__name__, call.__doc__ = name, method.__doc__
         return call
@@ -188,19 +271,20 @@ class _SyncView:
         def iterate(*args: Any, **kwargs: Any) -> Iterator[Any]:
             source = getattr(self._target(), name)(*args, **kwargs)
             thread = self._own.thread
-            for item in _iterated(source, thread):
+            # Pages are separate requests. Any other iterator holds a stream open on the loop.
+            for item in _iterated(source, thread.call if name == "iterate" else thread.run):
                 yield _wrap(item, thread)
 
         return iterate
 
 
-def _iterated(source: AsyncIterator[T], thread: LoopThread) -> Iterator[T]:
+def _iterated(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
     end: Any = object()
 
     async def following() -> T:
         return await anext(source, end)
 
-    while (item := thread.run(following())) is not end:
+    while (item := run(following())) is not end:
         yield item
 
 
@@ -220,19 +304,19 @@ class SyncHandle(Generic[R]):
 
     def job(self, *, consistency: Consistency | None = None) -> JobView:
         """The job as it is now."""
-        return self._thread.run(self._handle.job(consistency=consistency))
+        return self._thread.call(self._handle.job(consistency=consistency))
 
     def status(self, *, consistency: Consistency | None = None) -> str:
         """pending, running, completed, failed, cancelled or skipped."""
-        return self._thread.run(self._handle.status(consistency=consistency))
+        return self._thread.call(self._handle.status(consistency=consistency))
 
     def why(self) -> Why:
         """What keeps the job from starting, or why it ran when it did."""
-        return self._thread.run(self._handle.why())
+        return self._thread.call(self._handle.why())
 
     def events(self) -> Iterator[JobEvent]:
         """State, progress and log lines as they come, to the end of the job."""
-        return _iterated(self._handle.events(), self._thread)
+        return _iterated(self._handle.events(), self._thread.run)
 
     def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
         """`for piece in job.stream()`: see `Handle.stream`."""
@@ -242,7 +326,7 @@ class SyncHandle(Generic[R]):
         self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None
     ) -> SentMessage:
         """Stores a message in the job's mailbox; see `Handle.send`."""
-        return self._thread.run(
+        return self._thread.call(
             self._handle.send(payload, topic=topic, idempotency_key=idempotency_key)
         )
 
@@ -276,7 +360,7 @@ class SyncHandle(Generic[R]):
         idempotency_key: str | None = None,
     ) -> Any:
         """Sends a message and returns the function's reply; see `Handle.request`."""
-        return self._thread.run(
+        return self._thread.call(
             self._handle.request(
                 payload,
                 returns=returns,
@@ -292,19 +376,19 @@ class SyncHandle(Generic[R]):
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
         """The latest value that the function has published; see `Handle.state`."""
-        return self._thread.run(self._handle.state(name, returns, wait=wait))
+        return self._thread.call(self._handle.state(name, returns, wait=wait))
 
     def cancel(self) -> JobView:
         """Cancels the job. Conflict if it is finished."""
-        return self._thread.run(self._handle.cancel())
+        return self._thread.call(self._handle.cancel())
 
     def wait(self, timeout: Duration | None = None) -> JobView:
         """The finished job, whatever its end. ResultTimeout after `timeout`."""
-        return self._thread.run(self._handle.wait(timeout))
+        return self._thread.call(self._handle.wait(timeout))
 
     def result(self, timeout: Duration | None = None) -> R:
         """What the task returned; raises like `Handle.result`."""
-        return self._thread.run(self._handle.result(timeout))
+        return self._thread.call(self._handle.result(timeout))
 
 
 class SyncStream(Generic[R]):
@@ -315,7 +399,7 @@ class SyncStream(Generic[R]):
         self._thread = thread
 
     def __iter__(self) -> Iterator[Any]:
-        return _iterated(aiter(self._stream), self._thread)
+        return _iterated(aiter(self._stream), self._thread.run)
 
     @property
     def result(self) -> R:
@@ -338,23 +422,23 @@ class SyncRun:
 
     def view(self) -> WorkflowView:
         """The workflow as it is now."""
-        return self._thread.run(self._run.view())
+        return self._thread.call(self._run.view())
 
     def cancel(self) -> WorkflowView:
         """Stops its jobs; what has completed is undone. Conflict when it is over."""
-        return self._thread.run(self._run.cancel())
+        return self._thread.call(self._run.cancel())
 
     def retry(self, *, failed_only: bool = True) -> WorkflowView:
         """Runs again what did not complete and what depends on it, or everything."""
-        return self._thread.run(self._run.retry(failed_only=failed_only))
+        return self._thread.call(self._run.retry(failed_only=failed_only))
 
     def wait(self, timeout: Duration | None = None) -> WorkflowView:
         """The workflow once it is over, whatever its end. ResultTimeout after `timeout`."""
-        return self._thread.run(self._run.wait(timeout))
+        return self._thread.call(self._run.wait(timeout))
 
     def result(self, timeout: Duration | None = None) -> Any:
         """What the last step returned; raises like `Run.result`."""
-        return self._thread.run(self._run.result(timeout))
+        return self._thread.call(self._run.result(timeout))
 
 
 def _wrap(value: Any, thread: LoopThread) -> Any:
@@ -412,5 +496,5 @@ class SyncClient(_SyncView, _Calls):
         self.close()
 
     def close(self) -> None:
-        """Closes the connections and ends the thread; idempotent."""
+        """Closes the connections; idempotent."""
         self._own.thread.stop()

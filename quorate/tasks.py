@@ -72,6 +72,7 @@ class Task(Undoable, Generic[R]):
         self.outbox: Any = None  # of `with_options`
         self.repeats: Collection[str] = INTERRUPTIONS
         self._signature: Signature | None = None
+        self._converter: Callable[[Any], R] | None = None
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", name)
         self.__wrapped__ = function
@@ -212,8 +213,9 @@ class Task(Undoable, Generic[R]):
         if outbox is not None:
             return outboxes.submit_sync((request,), outbox)[0]
         client, thread = self.app.sync_parts()
-        handle = thread.run(client.submit_request(request))
-        return SyncHandle(handle.reading(self._convert()), thread)
+        handle = thread.call(client.submit_request(request))
+        handle.convert = self._convert()
+        return SyncHandle(handle, thread)
 
     async def submit_many(
         self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
@@ -232,7 +234,7 @@ class Task(Undoable, Generic[R]):
         if outbox is not None:
             return outboxes.submit_sync(requests, outbox)
         client, thread = self.app.sync_parts()
-        handles = thread.run(self._submitted_many(client, requests))
+        handles = thread.call(self._submitted_many(client, requests))
         return [SyncHandle(handle, thread) for handle in handles]
 
     def _many(
@@ -260,6 +262,8 @@ class Task(Undoable, Generic[R]):
         return reading_by(self._convert(), await client.submit_many(requests))
 
     def _convert(self) -> Callable[[Any], R]:
+        if self._converter is not None:
+            return self._converter
         read = payloads.converter_for(self.signature().returns)
 
         def convert(output: Any) -> R:
@@ -269,4 +273,5 @@ class Task(Undoable, Generic[R]):
                 raise QuorateError(f"the output of {self.name} does not fit: {error}") from error
             return value
 
+        self._converter = convert
         return convert

@@ -2,6 +2,8 @@
 
 Repeats a request only where repeating cannot do it twice: nothing was sent, the node refused
 before doing anything, or the request carries an idempotency key. Knows nothing of jobs.
+
+The blocking and the async client share these rules; `connection.blocking` explains how.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import json
 import os
 import random
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
@@ -23,13 +26,16 @@ import aiohttp
 import msgspec
 
 from . import payloads, secret
+from .connection import blocking
 from .connection.addresses import Addresses, is_url
 from .connection.credentials import Credentials
+from .connection.http1 import NOT_SENT, Timeout, target_of
 from .connection.line import Line, once
 from .connection.loops import PerLoop
-from .connection.member_discovery import LEADER_HEADER, Following
+from .connection.member_discovery import LEADER_HEADER, Following, FollowingThread
 from .connection.paths import path_of
 from .connection.patience import default_seconds
+from .connection.sockets import Sockets
 from .connection.tls_probe import speaks_tls
 from .errors import (
     ClientClosed,
@@ -146,6 +152,9 @@ class Transport:
         self._on_trouble = on_trouble
         self._node = self.nodes[0]
         self._lines = PerLoop(self._connect, Line.hang_up)
+        self._sockets = Sockets(self.credentials)
+        self._following: FollowingThread | None = None
+        self._first_call = threading.Lock()  # The first blocking call takes it for good.
         self._is_closed = False
         self._was_answered = False  # so that the addresses are right
         # Of what can be sent in parts; less once somebody on the way has refused as much.
@@ -164,19 +173,33 @@ class Transport:
             raise ClientClosed
         return self._lines.get()
 
+    def _open_sockets(self) -> Sockets:
+        if self._is_closed:
+            raise ClientClosed
+        if self._following is None and self._follow_members and self._first_call.acquire(False):
+            self._following = FollowingThread(self, self.credentials, self._addresses)
+        return self._sockets
+
     def _connect(self) -> Line:
         # No connection limit: a caller that waits for many results holds many connections,
         # and must not starve its own submissions.
         session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0), middlewares=(self.credentials.show, once)
         )
-        follows = self._follow_members
+        follows = self._follow_members and self._following is None
         following = Following(self, session, self._addresses) if follows else None
         return Line(session, self.credentials, following)
 
+    def close_sockets(self) -> None:
+        """Closes a transport that only blocking calls have used, for good; idempotent."""
+        self._is_closed = True
+        self._sockets.close()
+        if self._following is not None:
+            self._following.end()
+
     async def close(self) -> None:
         """Closes the connections, for good; idempotent."""
-        self._is_closed = True
+        self.close_sockets()
         here = asyncio.get_running_loop()
         for loop, line in self._lines.take_all():
             if loop is here or loop.is_closed():
@@ -234,17 +257,16 @@ class Transport:
         if method == "POST":
             # One per request, the same for every try.
             head["Idempotency-Key"] = os.urandom(16).hex()
-        head.update(headers or {})
+        head.update(headers or ())
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)
-        loop = asyncio.get_running_loop()
         retry_seconds, connect_seconds = self.retry_seconds, CONNECT_TIMEOUT_SECONDS
         if retry_seconds is None:
             retry_seconds = default_seconds()
             # Machines that are off do not refuse: each shall have been asked by then.
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
-        give_up_at = loop.time() + retry_seconds - waited_seconds
+        give_up_at = blocking.now() + retry_seconds - waited_seconds
         held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
         # What is cut short may have been applied: whoever must not repeat it had better not begin.
@@ -254,11 +276,8 @@ class Transport:
         silent: dict[str, str] = {}  # nodes that were asked in vain, and how it went last
         tries, unspent_seconds = 0, held_seconds
         while True:
-            timeout = aiohttp.ClientTimeout(
-                total=min(answer_seconds, left_seconds + held_seconds),
-                sock_connect=connect_seconds,
-            )
-            node, asked_at = self._node, loop.time() if unspent_seconds else 0.0
+            timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
+            node, asked_at = self._node, blocking.now() if unspent_seconds else 0.0
             outcome = await self._try(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
                 is_repeated=unknown is not None,
@@ -272,12 +291,12 @@ class Transport:
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
             tries += 1
-            held = min(_held_seconds(outcome, loop.time() - asked_at, timeout), unspent_seconds)
+            held = min(_held_seconds(outcome, blocking.now() - asked_at, timeout), unspent_seconds)
             give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
             pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
-            left_seconds = give_up_at - loop.time() - pause
+            left_seconds = give_up_at - blocking.now() - pause
             # A last try that had hardly any time says no more than that.
-            is_short = (timeout.total or 0) < connect_seconds
+            is_short = timeout.total < connect_seconds
             silent[node] = (is_short and silent.get(node)) or str(outcome.error)
             if outcome.error.status:
                 refusal = outcome.error
@@ -301,7 +320,7 @@ class Transport:
     async def pause(self, seconds: float, trouble: object) -> None:
         """Before a call is tried again. Raises ClosedMeanwhile."""
         if not self._is_closed:
-            await asyncio.sleep(seconds)
+            await blocking.sleep(seconds)
         if self._is_closed:
             raise ClosedMeanwhile(trouble)
 
@@ -314,7 +333,7 @@ class Transport:
         body: bytes | None,
         query: Mapping[str, Any],
         head: Mapping[str, str],
-        timeout: aiohttp.ClientTimeout,
+        timeout: Timeout,
         is_repeated: bool,
     ) -> Response | _Failure:
         try:
@@ -331,8 +350,9 @@ class Transport:
         else:
             self._addresses.answered(node)
             self._was_answered = True
-            if method != "GET":
-                self._follow(outcome.headers.get(LEADER_HEADER))
+            leader = outcome.headers.get(LEADER_HEADER)
+            if leader != self._node and method != "GET":
+                self._follow(leader)
             if is_repeated:
                 return outcome._replace(is_repeated=True)
         return outcome
@@ -367,15 +387,19 @@ class Transport:
         body: bytes | None,
         query: Mapping[str, str],
         head: Mapping[str, str],
-        timeout: aiohttp.ClientTimeout,
+        timeout: Timeout,
     ) -> Response | _Failure:
         try:
-            answer = await self._line().ask(
-                method, node, path, body=body, query=query, head=head, timeout=timeout
-            )
+            if not blocking.is_blocking():
+                answer = await self._line().ask(
+                    method, node, path, body=body, query=query, head=head, timeout=timeout
+                )
+            else:
+                target = target_of(path, query)
+                answer = self._open_sockets().ask(method, node, target, body, head, timeout)
             response = Response(*answer)
             self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+        except NOT_SENT as error:
             return _Failure(Unavailable(f"cannot reach {node}: {error}"), applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if not self._was_answered and await speaks_tls(node):
@@ -388,11 +412,11 @@ class Transport:
         return _judge(response)
 
 
-def _held_seconds(failure: _Failure, took_seconds: float, timeout: aiohttp.ClientTimeout) -> float:
+def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
     """How much of a failed try was no outage yet: a node that dies may have held the request until
     then, as it was asked to. One that let the time run out may have been silent all along."""
     has_arrived = failure.applied or failure.error.status
-    is_in_time = took_seconds < (timeout.total or 0) - TIMER_SLACK_SECONDS
+    is_in_time = took_seconds < timeout.total - TIMER_SLACK_SECONDS
     return took_seconds if has_arrived and is_in_time else 0.0
 
 

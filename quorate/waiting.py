@@ -12,6 +12,7 @@ import heapq
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context as Variables
 
+from .connection.blocking import is_blocking, on_loop
 from .errors import ClientClosed, ClosedMeanwhile
 from .views import FINISHED, ItemResult, JobView
 
@@ -27,10 +28,51 @@ Get = Callable[[str, float | None], Awaitable[JobView]]
 Ask = Callable[[Sequence[str]], Awaitable[Sequence[ItemResult]]]
 
 
-class Waiter:
+class _Reported:
+    """Remembers the tasks that were reported as having no worker."""
+
+    def __init__(self) -> None:
+        self._told: set[tuple[str, str]] = set()
+
+    def is_news(self, queue: str, name: str) -> bool:
+        """Whether nothing was said of such jobs yet."""
+        if (queue, name) in self._told or len(self._told) >= TOLD_MAX:
+            return False
+        self._told.add((queue, name))
+        return True
+
+
+class BlockingWaiter(_Reported):
+    """Each waiting thread holds a request of its own. Beyond BLOCKING_MAX threads or greenlets,
+    calls move to the background event loop, where they share requests."""
+
+    is_crowded = False
+
+    def __init__(
+        self, shared: Callable[[], Waiter], get: Callable[..., Awaitable[JobView]]
+    ) -> None:
+        super().__init__()
+        self._shared = shared
+        self._get = get
+        self._waiting: set[object] = set()  # Unlike a counter, a set needs no lock.
+
+    async def wait(self, job_id: str, seconds: float) -> JobView:
+        """The job once it is finished, or as it is after `seconds`."""
+        if len(self._waiting) >= BLOCKING_MAX or not is_blocking():
+            await on_loop()
+            return await self._shared().wait(job_id, seconds)
+        self._waiting.add(call := object())
+        try:
+            return await self._get(job_id, wait=seconds)
+        finally:
+            self._waiting.discard(call)
+
+
+class Waiter(_Reported):
     """Follows jobs of one client on one event loop."""
 
     def __init__(self, get: Get, ask: Ask) -> None:
+        super().__init__()
         self._get = get
         self._ask = ask
         self._blocking = 0
@@ -39,19 +81,11 @@ class Waiter:
         self._newest: list[tuple[int, str]] = []  # a heap; some have left
         self._watcher: asyncio.Task[None] | None = None
         self._reads = asyncio.Semaphore(READS_MAX)
-        self._told: set[tuple[str, str]] = set()
 
     @property
     def is_crowded(self) -> bool:
         """Whether one more shall ask as little as it can."""
         return self._blocking >= BLOCKING_MAX
-
-    def is_news(self, queue: str, name: str) -> bool:
-        """Whether nothing was said of such jobs yet."""
-        if (queue, name) in self._told or len(self._told) >= TOLD_MAX:
-            return False
-        self._told.add((queue, name))
-        return True
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """The job once it is finished, or as it is after `seconds`."""

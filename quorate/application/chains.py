@@ -64,7 +64,7 @@ class Group:
         """`submit` for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
-        return SyncRun(thread.run(self._begin(client.workflows, key)), thread)
+        return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
 
     async def _begin(self, workflows: Workflows, key: str | None) -> GroupRun:
         steps = [_wire(self._app, link, str(n), []) for n, link in enumerate(self.links, 1)]
@@ -90,7 +90,7 @@ class Chain:
         """`submit` for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
-        return SyncRun(thread.run(self._begin(client.workflows, key)), thread)
+        return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
 
     async def _begin(self, workflows: Workflows, key: str | None) -> Run:
         steps = list(self._steps())

@@ -392,7 +392,7 @@ class Flow:
             timeout=timeout,
             client=client,
         )
-        return SyncRun(thread.run(begun), thread)
+        return SyncRun(thread.call(begun), thread)
 
 
 def _is_outcome(annotation: object) -> bool:

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from msgspec.structs import replace
 
 from .. import payloads
+from ..connection.blocking import on_loop
 from ..connection.paths import path_of
 from ..context import CURRENT, Context
 from ..durations import Duration
@@ -49,8 +50,8 @@ async def unless_endless(
     if get_context is None or timeout is not None:
         yield
         return
-    limit, refusals = asyncio.timeout(None), list[Conflict]()
-    context = get_context()
+    await on_loop()
+    limit, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
     is_told = False
 
     async def tell(*, is_over: bool = False) -> None:

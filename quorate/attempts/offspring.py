@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ..batching import is_new, submit_all
+from ..connection.blocking import RUNNER
 from ..context import CURRENT, Context
-from ..errors import QuorateError
+from ..errors import ClientClosed, QuorateError
 from ..requests import JobRequest
 from ..transport import Transport
 
@@ -37,16 +38,19 @@ class Offspring:
         self.own: dict[str, None] = {}
         self.keyless: dict[str, None] = {}
         self._end = end
-        self._loop = asyncio.get_running_loop()
+        # A blocking client starts its event loop only if there is something to cancel.
+        self._home = RUNNER.get() or asyncio.get_running_loop()
 
     def end(self) -> None:
         """From any thread; returns at once."""
         if self.own:
-            with suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(self._begin_end, list(self.own))
+            home = self._home
+            with suppress(RuntimeError, ClientClosed):  # the loop has ended
+                loop = home if isinstance(home, asyncio.AbstractEventLoop) else home.loop
+                loop.call_soon_threadsafe(self._begin_end, list(self.own))
 
     def _begin_end(self, ids: list[str]) -> None:
-        task = self._loop.create_task(self._end_all(ids))
+        task = asyncio.create_task(self._end_all(ids))
         _ending.add(task)
         task.add_done_callback(_ending.discard)
 

@@ -21,7 +21,7 @@ class Connection:
         """Raises OperationalError unless a node answers that knows a leader."""
         client, thread = self._app.scheduler.sync_parts()
         try:
-            thread.run(client.cluster(consistency="leader"))
+            thread.call(client.cluster(consistency="leader"))
         except Unavailable as error:
             raise unreachable(error) from error
         return self

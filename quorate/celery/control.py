@@ -34,7 +34,7 @@ class Control:
     def ping(self, *args: Any, **more: Any) -> list[dict[str, dict[str, str]]]:
         """The workers that are there."""
         client, thread = self._app.scheduler.sync_parts()
-        workers = thread.run(client.workers.list())
+        workers = thread.call(client.workers.list())
         return [{each.name: {"ok": "pong"}} for each in workers if each.status == "active"]
 
     def revoke(self, task_id: str | Iterable[str], terminate: bool = False, **more: Any) -> None:
@@ -50,7 +50,7 @@ class Control:
         from .worker import queues_of
 
         client, thread = self._app.scheduler.sync_parts()
-        return sum(thread.run(client.queues.purge(name)) for name in queues_of(self._app))
+        return sum(thread.call(client.queues.purge(name)) for name in queues_of(self._app))
 
     discard_all = purge
 
@@ -59,4 +59,4 @@ class Control:
         from .limits import rate_text
 
         client, thread = self._app.scheduler.sync_parts()
-        thread.run(client.task_names.change(task_name, rate=rate_text(rate_limit)))
+        thread.call(client.task_names.change(task_name, rate=rate_text(rate_limit)))

@@ -90,7 +90,7 @@ class _Graph:
         client, thread = self._app.scheduler.sync_parts()
         steps = self._steps or [{"id": "nothing", "wait_for": {"seconds": 0.001}}]
         try:
-            view = thread.run(client.workflows.submit(node.kind or "task", steps))
+            view = thread.call(client.workflows.submit(node.kind or "task", steps))
         except Unavailable as error:
             raise unreachable(error) from error
         for result, step, is_body in self._results:

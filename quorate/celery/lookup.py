@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ..connection import blocking
 from ..errors import AccessDenied, Conflict, NotFound, ResultTimeout, Unavailable
 from ..views import JobView
 from ..wire.workflows import StepView, WorkflowView
@@ -81,7 +82,7 @@ class Lookup:
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Raises OperationalError, as sending does."""
         try:
-            return self._app.scheduler.sync_parts()[1].run(work)
+            return self._app.scheduler.sync_parts()[1].call(work)
         except Unavailable as error:
             raise unreachable(error) from error
 
@@ -124,7 +125,7 @@ class Lookup:
             if patience.is_over():
                 return None
             left = patience.left()
-            await asyncio.sleep(pause if left is None else min(pause, left))
+            await blocking.sleep(pause if left is None else min(pause, left))
             pause = min(pause * 1.5, LONGEST_PAUSE_SECONDS)
 
     async def _look(self) -> Seen:
@@ -242,6 +243,7 @@ def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
     """Until each has ended, or one of the first has failed, or the time is up."""
 
     async def follow() -> None:
+        await blocking.on_loop()
         waits = [asyncio.ensure_future(lookup._wait(patience)) for lookup in lookups]
         try:
             for lookup, wait in zip(lookups, waits, strict=True):

@@ -40,7 +40,7 @@ class Losses(Watcher):
     def _tell(self, task: Task, context: Context, error: BaseException) -> None:
         try:
             client, thread = self._app.scheduler.sync_parts()
-            payload: Any = thread.run(client.jobs.get(context.job_id)).payload
+            payload: Any = thread.call(client.jobs.get(context.job_id)).payload
             request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
             tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
         except Exception:

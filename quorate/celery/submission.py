@@ -168,9 +168,9 @@ def submit(
         if outbox is not None:
             handles: list[Any] = [*submit_sync(requests, outbox)]
         elif len(requests) == 1:
-            handles = [thread.run(client.submit_request(requests[0]))]
+            handles = [thread.call(client.submit_request(requests[0]))]
         else:
-            handles = thread.run(client.submit_many(requests)) if requests else []
+            handles = thread.call(client.submit_many(requests)) if requests else []
     except Unavailable as error:
         raise unreachable(error) from error
     results = []

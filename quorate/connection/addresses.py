@@ -119,9 +119,10 @@ class Addresses:
         is_known = leader in self.nodes and self.is_preferred(leader)
         return is_known and not self._is_avoided(leader, now)
 
-    @_alone
     def answered(self, node: str) -> None:
-        self._avoided.pop(node, None)
+        if node in self._avoided:
+            with self._lock:
+                self._avoided.pop(node, None)
 
     @_alone
     def left(self, node: str, now: float, *, is_silent: bool) -> None:

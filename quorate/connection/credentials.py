@@ -81,7 +81,12 @@ class Credentials:
             request.headers["Authorization"] = f"Bearer {key}"
         answer = await handler(request)
         if answer.status in (301, 302, 303, 307, 308):
-            _require_same_host(request, answer)
+            try:
+                there = request.url.join(URL(answer.headers.get("Location", "")))
+                require_same_host(request.url, there)
+            except aiohttp.ClientError:
+                answer.close()
+                raise
         return answer
 
 
@@ -90,13 +95,11 @@ def is_refused(status: int, headers: Mapping[str, str] | None) -> bool:
     return status in (401, 403) and "Bearer" in (headers or {}).get("WWW-Authenticate", "")
 
 
-def _require_same_host(request: aiohttp.ClientRequest, answer: aiohttp.ClientResponse) -> None:
-    """A sign-in page of a proxy must not be shown the key."""
-    there = request.url.join(URL(answer.headers.get("Location", "")))
-    if there.host != request.url.host:
-        answer.close()
+def require_same_host(here: URL, there: URL) -> None:
+    """Checks a redirect: the sign-in page of a proxy must not be shown the key."""
+    if there.host != here.host:
         raise aiohttp.ClientPayloadError(
-            f"{request.url.host} sends this request to {there.host}, which is not shown the key: "
+            f"{here.host} sends this request to {there.host}, which is not shown the key: "
             "name the nodes themselves"
         )
 

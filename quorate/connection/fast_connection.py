@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import cast
 
-import aiohttp
 from aiohttp.http import SERVER_SOFTWARE
 from multidict import CIMultiDict
 from yarl import URL
 
 from .credentials import Credentials
+from .http1 import Answer, AnswerLostError
 
 BODY_BYTES_MAX = 256 << 10  # as a node's fast connections take
 CONNECTIONS_MAX = 8  # more requests at a time are for the session
@@ -31,18 +31,8 @@ AVOID_SECONDS = 300.0  # a node that only a session reaches or understands
 ALWAYS_SAID = f"Accept: */*\r\nUser-Agent: {SERVER_SOFTWARE}\r\n"
 
 
-class AnswerLostError(aiohttp.ClientError):
-    """The connection broke under a request that may have been received."""
-
-
 class NotPlainError(AnswerLostError):
     """An answer that only a session can read, and so will be the next ones."""
-
-
-class Answer(NamedTuple):
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
 
 
 class FastConnection(asyncio.Protocol):

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 import aiohttp
 
 from .credentials import Credentials
-from .fast_connection import Answer, AnswerLostError, FastLine
+from .fast_connection import FastLine
+from .http1 import Answer, AnswerLostError, Timeout
 from .member_discovery import Following
 
 SUBMIT_PATH = "/v1/jobs/batch"
@@ -39,16 +40,17 @@ class Line:
         body: bytes | None,
         query: Mapping[str, str],
         head: Mapping[str, str],
-        timeout: aiohttp.ClientTimeout,
+        timeout: Timeout,
     ) -> Answer:
         """Raises what a session raises."""
         submits = method == "POST" and path == SUBMIT_PATH and not query
         if submits:
-            answer = await self._fast.post(node, path, head, body or b"", timeout.total or 0.0)
+            answer = await self._fast.post(node, path, head, body or b"", timeout.total)
             if answer is not None:
                 return answer
+        limits = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
         async with self.session.request(
-            method, node + path, data=body, params=query, headers=head, timeout=timeout
+            method, node + path, data=body, params=query, headers=head, timeout=limits
         ) as found:
             answer = Answer(found.status, found.headers, await found.read())
         if submits and found.ok:

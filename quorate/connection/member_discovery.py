@@ -1,7 +1,8 @@
 """Keeps a client's addresses those of the cluster's members while it lives.
 
 One request is held by some node until the members change, so that an idle client neither asks again
-and again nor misses that all machines were replaced since its last call.
+and again nor misses that all machines were replaced since its last call. The async client does this
+in a task. The blocking client does it in a daemon thread, which no call ever waits for.
 """
 
 from __future__ import annotations
@@ -9,16 +10,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import threading
 import time
 import weakref
+from collections.abc import Awaitable, Callable
 from contextvars import Context as Variables
 from typing import Any
 
 import aiohttp
 import msgspec
 
+from ..errors import ClientClosed
 from ..wire.cluster import MembersAnswer
 from .addresses import Addresses
+from .credentials import Credentials
+from .http1 import NOT_SENT, Answer, Timeout, target_of
+from .sockets import Sockets
 
 FIRST_SECONDS = 1.0  # a script that ends before needs no members
 HOLD_FIRST_SECONDS = 2.0  # what has just changed may soon change again
@@ -29,6 +36,9 @@ TROUBLE_SECONDS = 30.0  # nobody who knows a leader could tell; for so long that
 CONNECT_SECONDS = 3.0
 VIEW_BYTES_MAX = 1 << 20
 LEADER_HEADER = "X-Quorate-Leader"
+
+Get = Callable[[str, str, Timeout], Awaitable[Answer]]  # Takes a node, and a path with its query.
+_FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
 
 
 async def read_view(answer: aiohttp.ClientResponse) -> bytes:
@@ -46,7 +56,13 @@ class Following:
 
     def __init__(self, owner: object, session: aiohttp.ClientSession, addresses: Addresses) -> None:
         loop = asyncio.get_running_loop()
-        follower = _Follower(session, addresses)
+
+        async def get(node: str, target: str, timeout: Timeout) -> Answer:
+            limits = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
+            async with session.get(node + target, timeout=limits) as answer:
+                return Answer(answer.status, answer.headers, await read_view(answer))
+
+        follower = _Follower(addresses, get, asyncio.sleep, in_parallel=True)
         task = self._task = loop.create_task(
             follower.run(), name="quorate-members", context=Variables()
         )
@@ -68,11 +84,49 @@ class Following:
         await asyncio.gather(self._task, return_exceptions=True)
 
 
+class FollowingThread:
+    """The same for a blocking client. It ends with `end`, or with its owner."""
+
+    def __init__(self, owner: object, credentials: Credentials, addresses: Addresses) -> None:
+        sockets = Sockets(credentials, answer_bytes_max=VIEW_BYTES_MAX)
+        ended = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
+        ended.acquire()
+
+        async def get(node: str, target: str, timeout: Timeout) -> Answer:
+            return sockets.ask("GET", node, target, None, {}, timeout)
+
+        async def sleep(seconds: float) -> None:
+            if ended.acquire(timeout=seconds):
+                raise ClientClosed
+
+        def follow() -> None:
+            with contextlib.suppress(ClientClosed):
+                _Follower(addresses, get, sleep, in_parallel=False).run().send(None)
+
+        def end() -> None:
+            ended.release()
+            sockets.close()
+
+        self.end = weakref.finalize(owner, end)
+        self.end.atexit = False
+        with contextlib.suppress(RuntimeError):  # Calls work even where no thread can start.
+            threading.Thread(target=follow, name="quorate-members", daemon=True).start()
+
+
 class _Follower:
     """Asks and learns, through any trouble."""
 
-    def __init__(self, session: aiohttp.ClientSession, addresses: Addresses) -> None:
-        self._session = session
+    def __init__(
+        self,
+        addresses: Addresses,
+        get: Get,
+        sleep: Callable[[float], Awaitable[None]],
+        *,
+        in_parallel: bool,
+    ) -> None:
+        self._get = get
+        self._sleep = sleep
+        self._in_parallel = in_parallel
         self._addresses = addresses
         self._epoch: int | None = None  # of the members that are known
         self._hold_seconds = HOLD_FIRST_SECONDS
@@ -81,7 +135,7 @@ class _Follower:
 
     async def run(self) -> None:
         """Until it is cancelled."""
-        await asyncio.sleep(FIRST_SECONDS)
+        await self._sleep(FIRST_SECONDS)
         pause_seconds, answered_at = PAUSE_FIRST_SECONDS, time.monotonic()
         while True:
             began_at, is_news, is_new_trouble = time.monotonic(), False, False
@@ -89,7 +143,7 @@ class _Follower:
                 is_news = await self._learn()
                 self._failed.clear()
                 answered_at = time.monotonic()
-            except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+            except _FAILURES:
                 self._epoch = None
                 if self._next_node() is not None:
                     continue  # soon the others may be gone, too
@@ -103,7 +157,7 @@ class _Follower:
             longer_seconds = min(2 * pause_seconds, PAUSE_MAX_SECONDS)
             is_moving = was_held or is_news or is_new_trouble
             pause_seconds = PAUSE_FIRST_SECONDS if is_moving else longer_seconds
-            await asyncio.sleep(random.uniform(pause_seconds / 2, pause_seconds))
+            await self._sleep(random.uniform(pause_seconds / 2, pause_seconds))
 
     def _next_node(self) -> str | None:
         """Any good one, or after a failure the best of those that have not failed."""
@@ -120,21 +174,18 @@ class _Follower:
         params: dict[str, Any] = {"consistency": "stale"}
         if self._can_hold and self._epoch is not None:
             params |= {"epoch": self._epoch, "wait": self._hold_seconds}
-        timeout = aiohttp.ClientTimeout(
-            total=self._hold_seconds + 10.0, sock_connect=CONNECT_SECONDS
-        )
-        url = f"{node}/v1/cluster/members"
+        timeout = Timeout(self._hold_seconds + 10.0, CONNECT_SECONDS)
         try:
-            async with self._session.get(url, params=params, timeout=timeout) as answer:
-                if "wait" in params and 400 <= answer.status < 500:
-                    self._can_hold = False  # an older release knows no such request
-                answer.raise_for_status()
-                told = msgspec.json.decode(await read_view(answer), type=MembersAnswer)
-                knows_leader = LEADER_HEADER in answer.headers
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+            answer = await self._get(node, target_of("/v1/cluster/members", params), timeout)
+        except NOT_SENT:
             addresses.left(node, time.monotonic(), is_silent=True)
             raise
-        if not knows_leader:
+        if "wait" in params and 400 <= answer.status < 500:
+            self._can_hold = False  # an older release knows no such request
+        if answer.status >= 400:
+            raise ValueError(f"{node} has answered with status {answer.status}")
+        told = msgspec.json.decode(answer.body, type=MembersAnswer)
+        if LEADER_HEADER not in answer.headers:
             raise ValueError(f"{node} is cut off or removed: what it knows is of the past")
         addresses.learn([(member.id, member.http) for member in told.members], node)
         is_news, self._epoch = told.epoch != self._epoch, told.epoch
@@ -146,14 +197,17 @@ class _Follower:
         """Uses no address that the cluster names before the member itself has answered there:
         others may not reach it from here, or find something else."""
         unproven = self._addresses.unproven(time.monotonic(), is_news=is_news)
-        await asyncio.gather(*(self._prove_one(member_id, url) for member_id, url in unproven))
+        if self._in_parallel:
+            await asyncio.gather(*(self._prove_one(*member) for member in unproven))
+        else:
+            for member in unproven:
+                await self._prove_one(*member)
 
     async def _prove_one(self, member_id: str, url: str) -> None:
-        timeout = aiohttp.ClientTimeout(total=CONNECT_SECONDS)
         try:
-            async with self._session.get(f"{url}/v1/cluster", timeout=timeout) as answer:
-                view = msgspec.json.decode(await read_view(answer))
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+            answer = await self._get(url, "/v1/cluster", Timeout(CONNECT_SECONDS, CONNECT_SECONDS))
+            view = msgspec.json.decode(answer.body)
+        except _FAILURES:
             view = None
         if isinstance(view, dict) and view.get("node_id") == member_id:
             self._addresses.prove(member_id, url)

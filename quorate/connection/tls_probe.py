@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 
 from yarl import URL
+
+from .blocking import is_blocking
 
 PROBE_SECONDS = 1.0
 
@@ -19,6 +22,10 @@ async def speaks_tls(node: str) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
+        if is_blocking():
+            with socket.create_connection((url.host, url.port or 80), PROBE_SECONDS) as plain:
+                context.wrap_socket(plain).close()
+            return True
         async with asyncio.timeout(PROBE_SECONDS):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
     except (OSError, TimeoutError):  # one that speaks http answers with no greeting

@@ -116,7 +116,7 @@ class JobAdmin(admin.ModelAdmin):
         known = clusters()
         scheduler = known.get(request.GET.get("backend", "")) or next(iter(known.values()))
         client, thread = scheduler.sync_parts()
-        return thread.run(ask(client))
+        return thread.call(ask(client))
 
     def _tell(self, request: HttpRequest, error: Exception) -> None:
         messages.error(request, f"Quorate: {error}")

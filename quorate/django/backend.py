@@ -116,7 +116,7 @@ class TaskBackend(BaseTaskBackend):
         if view is None or task is None:
             raise TaskResultDoesNotExist(result_id)
         client, thread = self.scheduler.sync_parts()
-        return thread.run(result_of(client, view, task, self.alias))
+        return thread.call(result_of(client, view, task, self.alias))
 
     async def aget_result(self, result_id: str) -> Any:
         """As `get_result`."""
@@ -128,9 +128,9 @@ class TaskBackend(BaseTaskBackend):
         client, thread = self.scheduler.sync_parts()
         if result_id.isdecimal() and len(result_id) <= JOB_ID_DIGITS_MAX:
             with suppress(NotFound):
-                return thread.run(client.jobs.get(result_id))
+                return thread.call(client.jobs.get(result_id))
         elif name := name_in(result_id):
-            found = thread.run(client.jobs.list(name=name, key=result_id)).items
+            found = thread.call(client.jobs.list(name=name, key=result_id)).items
             return next(iter(found), None)
         return None
 

@@ -47,6 +47,8 @@ class _Nothing:
     def run(self, work: Any) -> NoReturn:
         raise AssertionError("nothing of a written job can be waited for")
 
+    call = run
+
 
 def written(name: str) -> Written[Any]:
     """A job of this task, now that it is written."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import aiohttp
 import msgspec
 
+from ..connection.blocking import on_loop
 from ..errors import QuorateError, Unavailable
 from ..files import NewFile
 from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
@@ -49,6 +50,7 @@ class Backups:
         The file appears whole or not at all, and only its owner can read it. Unavailable when no
         node gives one, QuorateError when what arrived is not what was sent, OSError when it cannot
         be written."""
+        await on_loop()
         with NewFile(Path(path)) as new:
             async for piece in self._pieces(history, consistency):
                 new.file.write(piece)
@@ -65,6 +67,7 @@ class Backups:
 
         It is a temporary file first, checked as by `save`. Returns its log `index`, and whether its
         history is complete (None without history)."""
+        await on_loop()
         require_known(address)
         with OwnFolder("quorate-backup-") as folder:
             path = folder / "backup.tar"
@@ -79,6 +82,7 @@ class Backups:
         """Writes the log that a node has to `path`, with the snapshots before it: what `quorate
         bisect` looks through. `since`: from the node that reaches back to then, or furthest, with
         the past that it keeps, or its backups. Raises as `save`."""
+        await on_loop()
         params, nodes = {}, None
         if since is not None:
             params = {"since": since.isoformat()}
@@ -91,6 +95,7 @@ class Backups:
     async def log_bytes(self, since: datetime) -> int:
         """How much `save_log` would write; 0 where a release does not say so beforehand. Raises
         Unavailable."""
+        await on_loop()
         node = (await self._by_reach({"since": since.isoformat()}, since))[0]
         params = {"since": since.isoformat()}
         try:

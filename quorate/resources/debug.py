@@ -21,6 +21,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from ..connection.blocking import on_loop
 from ..files import NewFile
 from ..texts.masking import masked, without_user
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport
@@ -59,6 +60,7 @@ class DebugBundles:
         """Writes a gzipped tar file that only its owner can read; returns its manifest.
 
         Asks all given nodes and all members that these name. OSError when it cannot be written."""
+        await on_loop()
         nodes = await self._collect()
         manifest = _manifest(nodes)
         await asyncio.to_thread(_write, Path(path), nodes, manifest)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
+from ..connection import blocking
 from ..durations import Duration, to_seconds
 from ..errors import Conflict, HistoryAtRisk, NotCaughtUp, NotFound
 from ..transport import Consistency
@@ -46,7 +46,7 @@ class Members(Resource[MemberView]):
         `on_risk` how many are left. HistoryAtRisk when they come no further for `timeout`, or have
         nobody to fetch them from. With `force` these jobs are lost instead, at once."""
         params = {"force": "true"} if force else None
-        loop, least, give_up_at = asyncio.get_running_loop(), -1, 0.0
+        least, give_up_at = -1, 0.0
         while True:
             try:
                 path = self._at(member_id)
@@ -56,12 +56,12 @@ class Members(Resource[MemberView]):
                 return found.members
             except HistoryAtRisk as risk:
                 if least < 0 or risk.entries < least:
-                    least, give_up_at = risk.entries, loop.time() + to_seconds(timeout)
-                if not risk.is_passing or loop.time() >= give_up_at:
+                    least, give_up_at = risk.entries, blocking.now() + to_seconds(timeout)
+                if not risk.is_passing or blocking.now() >= give_up_at:
                     raise
                 if on_risk is not None:
                     on_risk(risk)
-            await asyncio.sleep(POLL_SECONDS)
+            await blocking.sleep(POLL_SECONDS)
 
     async def wait_voting(
         self,
@@ -72,8 +72,7 @@ class Members(Resource[MemberView]):
     ) -> MemberView:
         """Returns once the member votes. NotCaughtUp after `timeout`, or at once if its disk is
         full. `on_silence` is told once that the member cannot be reached, if that takes long."""
-        loop = asyncio.get_running_loop()
-        begun_at = loop.time()
+        begun_at = blocking.now()
         give_up_at = begun_at + to_seconds(timeout)
         while True:
             found = next((m for m in await self.list() if m.id == member_id), None)
@@ -86,18 +85,22 @@ class Members(Resource[MemberView]):
                     f"{member_id} cannot catch up, as its disk is full: free space there, and it "
                     "votes as soon as it has the log"
                 )
-            if loop.time() >= give_up_at:
+            if blocking.now() >= give_up_at:
                 raise NotCaughtUp(
                     f"{member_id} does not vote yet: is it running, with an empty data folder, "
                     "--join and --peers? Its log says more"
                 )
-            if on_silence is not None and not found.connected and loop.time() > begun_at + SILENT_S:
+            if (
+                on_silence is not None
+                and not found.connected
+                and blocking.now() > begun_at + SILENT_S
+            ):
                 on_silence(
                     f"{member_id} cannot be reached yet: if it does not run, its own output says "
                     "why, e.g. that its disk is full"
                 )
                 on_silence = None
-            await asyncio.sleep(POLL_SECONDS)
+            await blocking.sleep(POLL_SECONDS)
 
     async def replace(
         self,

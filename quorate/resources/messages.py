@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, overload
 
@@ -10,6 +9,7 @@ import msgspec
 from msgspec import Raw
 
 from .. import payloads
+from ..connection import blocking
 from ..connection.paths import path_of
 from ..context import waiting_for_others
 from ..durations import Duration, to_seconds
@@ -96,19 +96,19 @@ class Messages(Resource[MessageView]):
     async def _submit_or_send(
         self, job: JobRequest, body: dict[str, Any], headers: dict[str, str] | None
     ) -> SentMessage:
-        large, loop = self._client._large_payloads, asyncio.get_running_loop()
+        large = self._client._large_payloads
         (stored,) = await large.stored((job,))
         body = {**body, "job": Raw(texts_of([stored])[0])}
-        give_up_at, pause = loop.time() + CLOSED_SECONDS, PAUSE_SECONDS
+        give_up_at, pause = blocking.now() + CLOSED_SECONDS, PAUSE_SECONDS
         while True:
             try:
                 sent = await self._ask(SentMessage, "POST", "/v1/messages", body, headers=headers)
                 break
             except MailboxClosed as error:
-                if error.code != MailboxClosed.code or loop.time() >= give_up_at:
+                if error.code != MailboxClosed.code or blocking.now() >= give_up_at:
                     raise
             with waiting_for_others():  # The job is about to end, and then its key is free.
-                await asyncio.sleep(pause)
+                await blocking.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
         if stored is not job:
             await large.mark_used((job,), (stored,), (sent.job_id,))
@@ -251,21 +251,21 @@ class Messages(Resource[MessageView]):
         self, view: type[V], path: str, timeout: Duration | None, is_done: Callable[[V], bool]
     ) -> V:
         """The last answer: one that `is_done`, or the one after which the time was up."""
-        loop, give_up_at = asyncio.get_running_loop(), _give_up_at(timeout)
+        give_up_at = _give_up_at(timeout)
         with waiting_for_others():
             while True:
-                seconds = round(max(min(WAIT_SECONDS, give_up_at - loop.time()), 0.0), 3)
+                seconds = round(max(min(WAIT_SECONDS, give_up_at - blocking.now()), 0.0), 3)
                 found = await self._ask(
                     view, "GET", path, params={"wait": seconds or None},
                     answer_seconds=ATTEMPT_TIMEOUT_SECONDS + seconds,
                 )  # fmt: skip
-                if is_done(found) or loop.time() >= give_up_at:
+                if is_done(found) or blocking.now() >= give_up_at:
                     return found
 
 
 def _give_up_at(timeout: Duration | None) -> float:
     seconds = float("inf") if timeout is None else to_seconds(timeout)
-    return asyncio.get_running_loop().time() + seconds
+    return blocking.now() + seconds
 
 
 def _is_settled(view: MessageView) -> bool:

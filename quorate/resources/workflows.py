@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -13,6 +12,7 @@ from .. import payloads
 from ..attempts.endless import unless_endless
 from ..attempts.offspring import BAD, awaited, claim, is_repeated
 from ..batching import is_about_trace
+from ..connection import blocking
 from ..connection.repeated import or_done
 from ..context import comes_first, current, waiting_for_others
 from ..durations import Duration, to_seconds
@@ -242,14 +242,13 @@ class Run:
     async def _wait(self, timeout: Duration | None) -> WorkflowView:
         if self._left is not None:
             return self._left
-        loop = asyncio.get_running_loop()
-        give_up_at = None if timeout is None else loop.time() + to_seconds(timeout)
+        give_up_at = None if timeout is None else blocking.now() + to_seconds(timeout)
         while True:
-            left = WAIT_SECONDS if give_up_at is None else give_up_at - loop.time()
+            left = WAIT_SECONDS if give_up_at is None else give_up_at - blocking.now()
             view = await self._workflows.get(self.id, wait=max(0.0, min(WAIT_SECONDS, left)))
             if view.finished:
                 return view
-            if give_up_at is not None and loop.time() >= give_up_at:
+            if give_up_at is not None and blocking.now() >= give_up_at:
                 raise ResultTimeout(f"workflow {self.id} is still {view.status}{_held_back(view)}")
 
     async def result(self, timeout: Duration | None = None) -> Any:

@@ -149,6 +149,8 @@ class InlineLoop:
         with ThreadPoolExecutor(1) as other:  # an async test that calls blocking code
             return other.submit(copy_context().run, asyncio.run, work).result()
 
+    call = run
+
     def stop(self) -> None:
         """There is no thread to stop."""
 

@@ -75,7 +75,7 @@ async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
         await asyncio.gather(*(asyncio.to_thread(serve) for _ in range(4)))
     assert len(fake.jobs) == 4
     begun = set(threading.enumerate()) - before  # other tests may have left theirs
-    assert [thread.name for thread in begun].count("quorate-sync") == 1
+    assert [thread.name for thread in begun].count("quorate-sync") == 0
 
 
 async def test_a_call_under_way_ends_when_another_thread_closes_the_client(

@@ -207,5 +207,7 @@ class OwnLoop:
             )
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
+    call = run
+
     def stop(self) -> None:
         """It is the test's."""

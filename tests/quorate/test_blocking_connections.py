@@ -1,0 +1,328 @@
+"""The blocking client's own connections: proxies, TLS, interrupts, threads and gevent."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from quorate import ClientClosed, OutcomeUnknown, PayloadTooLarge, SyncClient, Unavailable, waiting
+from quorate.connection import http1
+from quorate.testing import local_node
+
+ROOT = Path(__file__).parents[2]
+BODY = b'{"ids":["1"],"errors":[]}'
+CREATED = b"HTTP/1.1 201 Created\r\n"
+
+
+def sized(body: bytes, head: bytes = CREATED) -> bytes:
+    return b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
+
+
+PLAIN = sized(BODY)
+CHUNKED = b"%bTransfer-Encoding: chunked\r\n\r\n5;a=b\r\n%b\r\n%x\r\n%b\r\n0\r\nA: b\r\n\r\n" % (
+    CREATED, BODY[:5], len(BODY) - 5, BODY[5:],
+)  # fmt: skip
+FORMS = {
+    "plain": PLAIN,
+    "chunked": CHUNKED,
+    "hints": b"HTTP/1.1 103 Early Hints\r\n\r\n" + PLAIN,
+    "gzip": sized(gzip.compress(BODY, mtime=0), CREATED + b"content-encoding: gzip\r\n"),
+    "HTTP/1.0": PLAIN.replace(b"/1.1", b"/1.0"),
+}
+CLOSE = b"<close>"
+
+
+class Server:
+    """Sends `answers` in order, then PLAIN. An answer that ends in CLOSE ends the connection."""
+
+    def __init__(self) -> None:
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.answers: list[bytes] = []
+        self.heads: list[bytes] = []
+        self.connections = 0
+        self.closed = threading.Event()
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                accepted = self.listener.accept()[0]
+                self.connections += 1
+                threading.Thread(target=self._serve, args=(accepted,), daemon=True).start()
+
+    def _serve(self, accepted: socket.socket) -> None:
+        with suppress(OSError), accepted, accepted.makefile("rb") as file:
+            while file.peek(1)[:1].isalpha():  # The client also probes for TLS.
+                head = b"".join(iter(lambda: file.readline().strip(b"\r\n") + b"\n", b"\n"))
+                self.heads.append(head)
+                answer = self.answers.pop(0) if self.answers else PLAIN
+                if b" 413 " not in answer and (length := re.search(rb"Length: (\d+)", head)):
+                    file.read(int(length[1]))
+                accepted.sendall(answer.removesuffix(CLOSE))
+                if answer.endswith(CLOSE):
+                    break
+        self.closed.set()
+
+    def keys(self) -> list[bytes]:
+        return re.findall(rb"Idempotency-Key: (\w+)", b"".join(self.heads))
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    made = Server()
+    yield made
+    with suppress(OSError):
+        made.listener.shutdown(socket.SHUT_RDWR)
+    made.listener.close()
+
+
+def client_of(url: str, key: str | None = None) -> SyncClient:
+    return SyncClient(url, follow_members=False, retry_seconds=30, key=key)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_response_is_parsed_wherever_it_is_cut(form: str) -> None:
+    response, parser = FORMS[form], http1.ResponseParser()
+    for cut in range(1, len(response)):
+        assert parser.feed(response[:cut]) is None
+        answer = parser.feed(response[cut:])
+        assert answer is not None
+        assert (answer.status, answer.body) == (201, BODY)
+        cut_off = http1.ResponseParser()
+        cut_off.feed(response[:cut])
+        with pytest.raises(ValueError, match="closed"):
+            cut_off.feed(b"")
+    assert parser.is_reusable == (form != "HTTP/1.0")
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"SSH-2.0-OpenSSH\r\n",
+        CREATED + b"a" * http1.HEAD_BYTES_MAX,
+        sized(BODY, CREATED + b"Content-Length: 1\r\n"),
+        CREATED + b"Content-Length: -1\r\n\r\n",
+        CREATED + b"Transfer-Encoding: chunked\r\n\r\n-5\r\n",
+        sized(BODY, CREATED + b"Content-Encoding: br\r\n"),
+    ],
+    ids=["not HTTP", "endless head", "two lengths", "negative length", "bad chunk", "brotli"],
+)
+def test_a_malformed_response_is_refused(response: bytes) -> None:
+    with pytest.raises(ValueError, match="the response"):
+        http1.ResponseParser().feed(response)
+
+
+def test_calls_share_one_connection_and_start_no_event_loop(server: Server) -> None:
+    server.answers = [CHUNKED, FORMS["gzip"]]
+    with client_of(server.url) as client:
+        assert [client.submit("t").id for _ in range(4)] == ["1"] * 4
+        assert client._own.thread._loop is None  # type: ignore[attr-defined]
+    assert (server.connections, len(set(server.keys()))) == (1, 4)
+
+
+def test_a_body_may_end_with_the_connection(server: Server) -> None:
+    server.answers = [CREATED + b"\r\n" + BODY + CLOSE]
+    with client_of(server.url) as client:
+        assert [client.submit("t").id for _ in range(2)] == ["1", "1"]
+    assert len(server.heads) == 2
+
+
+def test_a_lost_answer_is_asked_for_again_with_the_same_key(server: Server) -> None:
+    server.answers = [PLAIN[:-3] + CLOSE]
+    with client_of(server.url) as client:
+        assert client.submit("t").id == "1"
+        first, again = server.keys()
+        assert first == again
+        server.answers = [CLOSE]
+        with pytest.raises(OutcomeUnknown):
+            client.upgrade()  # This request must not be repeated.
+    assert len(server.heads) == 3
+
+
+def test_a_connection_that_the_server_closed_is_not_used(server: Server) -> None:
+    server.answers = [PLAIN + CLOSE, sized(b"{}")]
+    with client_of(server.url) as client:
+        client.submit("t")
+        assert server.closed.wait(30)
+        assert client.upgrade() == {}
+
+
+def test_a_refusal_is_read_although_the_body_could_not_be_sent(server: Server) -> None:
+    server.answers = [sized(b"too large", b"HTTP/1.1 413 Too Large\r\n") + CLOSE]
+    with client_of(server.url) as client, pytest.raises(PayloadTooLarge):
+        client.submit("t", "x" * (16 << 20))
+
+
+def test_a_proxy_gets_its_password_its_prefix_and_its_redirects(server: Server) -> None:
+    server.answers = [sized(b"", b"HTTP/1.1 307 Moved\r\nLocation: /new/v1/jobs/batch\r\n")]
+    with client_of(server.url.replace("//", "//me:p%40ss@") + "/old", "qrt_1_ab") as client:
+        assert client.submit("t").id == "1"
+    assert [head.split()[1] for head in server.heads] == [
+        b"/old/v1/jobs/batch",
+        b"/new/v1/jobs/batch",
+    ]
+    for head in server.heads:
+        assert b"\nAuthorization: Basic bWU6cEBzcw==\n" in head
+        assert b"\nX-Quorate-Key: qrt_1_ab\n" in head
+
+
+def test_the_key_does_not_follow_a_redirect_to_another_host(server: Server) -> None:
+    elsewhere = server.url.replace("127.0.0.1", "localhost").encode()
+    server.answers = [sized(b"", b"HTTP/1.1 302 Found\r\nLocation: %b/in\r\n" % elsewhere)]
+    with client_of(server.url, "qrt_1_ab") as client, pytest.raises(Unavailable, match="not shown"):
+        client.upgrade()
+    assert len(server.heads) == 1
+
+
+def test_an_interrupted_call_leaves_no_answer_to_the_next(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    server.answers = [PLAIN.replace(b'"1"', b'"7"')]
+    with client_of(server.url) as client:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(http1.ResponseParser, "feed", interrupt)
+            client.submit("t")
+        assert client.submit("t").id == "1"
+    assert server.connections == 2
+
+
+def test_a_header_cannot_bring_headers_of_its_own(server: Server) -> None:
+    with client_of(server.url) as client, pytest.raises(ValueError, match="line break"):
+        client.handle("1").send(1, idempotency_key="a\r\nB: c")
+    assert server.heads == []
+
+
+def test_many_waiting_threads_get_their_own_answers(
+    quorate_node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting, "BLOCKING_MAX", 2)  # The others move to the background loop.
+    with client_of(quorate_node) as client, ThreadPoolExecutor(8) as threads:
+        handles = [*threads.map(lambda n: client.submit("nobody", n, queue="idle"), range(8))]
+        ended = threads.map(lambda handle: handle.wait(60), handles)
+        client.jobs.cancel_many([handle.id for handle in handles])
+        assert [job.payload for job in ended] == [*range(8)]
+    with pytest.raises(ClientClosed):
+        handles[0].status()
+
+
+async def test_tls_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    certificates = pytest.importorskip("quorate.cli.access.certificates")
+    authority = certificates.make_authority(timedelta(days=9))
+    own = certificates.issue(authority, ["127.0.0.1:7001"], [], timedelta(days=3))
+    (tmp_path / "ca").write_bytes(authority.certificate_pem())
+    (tmp_path / "crt").write_bytes(own.certificate_pem())
+    (tmp_path / "key").write_bytes(own.key_pem())
+
+    def use(url: str) -> None:
+        secure = url.replace("http:", "https:")
+        for address, why in ((secure, "CERTIFICATE_VERIFY_FAILED"), (url, "speaks https")):
+            with SyncClient(address) as client, pytest.raises(Unavailable, match=why):
+                client.submit("t")
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca"))
+        with SyncClient(secure, retry_seconds=30) as client:
+            for size in (1, 200_000, 1):
+                assert client.submit("t", "x" * size).job().payload == "x" * size
+
+    monkeypatch.setattr("quorate.transport.default_seconds", lambda: 2.0)
+    monkeypatch.setattr("quorate.transport._pause_seconds", lambda *_: 2.0)  # One try is enough.
+    async with local_node(http_tls_cert=tmp_path / "crt", http_tls_key=tmp_path / "key") as url:
+        await asyncio.to_thread(use, url)
+
+
+WEB_APP = """
+import sys
+if "--preload" in sys.argv:  # Django itself has to be imported after the patch.
+    from gevent import monkey
+    monkey.patch_all()
+
+import django
+from django.conf import settings
+
+settings.configure(
+    ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="x", DEBUG_PROPAGATE_EXCEPTIONS=True,
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+django.setup()
+
+from django.core.wsgi import get_wsgi_application
+from django.db import connection
+from django.http import HttpResponse
+from django.urls import path
+from quorate.celery import Celery
+
+app = Celery("web", broker=NODE)
+app.scheduler.use_nodes(NODE)
+app.scheduler._retry_seconds = 30
+
+@app.task
+def work(): ...
+
+def answer(text):
+    with connection.cursor() as cursor:  # Django refuses this while an event loop runs.
+        cursor.execute("select 1")
+    return HttpResponse(text)
+
+def locked(request):
+    with app.scheduler.lock("gevent"):  # The lock is renewed on the background loop.
+        return answer("locked")
+
+urlpatterns = [
+    path("delay", lambda request: answer(work.delay().id)),
+    path("wait/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).wait(60).status)),
+    path("cancel/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).cancel().status)),
+    path("lock", locked),
+]
+application = get_wsgi_application()
+"""
+
+
+@pytest.mark.skipif(
+    not all(map(find_spec, ("gevent", "gunicorn", "django"))), reason="pip install --group hosts"
+)
+@pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["plain", "preload"])
+def test_django_under_gevent(quorate_node: str, tmp_path: Path, flags: list[str]) -> None:
+    (tmp_path / "web.py").write_text(f"NODE = {quorate_node!r}\n{WEB_APP}")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = ["-m", "gunicorn", "-k", "gevent", "-b", f"fd://{listener.fileno()}", *flags]
+        web = subprocess.Popen(
+            [sys.executable, *command, "web"],
+            cwd=tmp_path,
+            env={**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(tmp_path)},
+            pass_fds=[listener.fileno()],
+        )
+        port = listener.getsockname()[1]
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def get(path: str) -> str:
+        with opener.open(f"http://127.0.0.1:{port}/{path}", timeout=60) as answer:
+            return str(answer.read().decode())
+
+    try:
+        with ThreadPoolExecutor(4) as threads:
+            ids = [*threads.map(get, ["delay"] * 8)]
+            assert len(set(ids)) == 8
+            waiting_view = threads.submit(get, f"wait/{ids[0]}")
+            assert [*threads.map(get, ["lock"] * 3)] == ["locked"] * 3
+            assert get(f"cancel/{ids[0]}") == waiting_view.result() == "cancelled"
+    finally:
+        web.terminate()
+        assert web.wait(60) == 0
