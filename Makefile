@@ -65,7 +65,7 @@ bench: setup  ## measure all rows, P1 to P14, F, S1 and variants (SCALE=full for
 	@$(BIN)/python -m bench --scale $(or $(SCALE),quick) $(if $(ROWS),--rows $(ROWS))
 
 peers: setup  ## the same work on other queues, side by side: ROUNDS=3 FILL=yes for docs/judge/comparison.md
-	@$(BIN)/python -m bench.peers --rounds $(or $(ROUNDS),1) $(if $(JOBS),--jobs $(JOBS)) $(if $(FILL),--fill)
+	@$(BIN)/python -m bench.peers --rounds $(or $(ROUNDS),1) $(if $(ONLY),--only $(ONLY)) $(if $(FILL),--fill)
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist

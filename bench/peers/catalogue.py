@@ -1,172 +1,209 @@
-"""Which peers there are, how each is installed and started, and with which settings.
+"""The peers: how each one is installed and started, for which workload, and with which settings.
 
-Versions are pinned so that a figure can be repeated; a setting that differs from the peer's
-default is told in `setting`, because it belongs to the figure.
+Versions are pinned so that a figure can be reproduced. `setting` names whatever differs from the
+peer's defaults, because the figure depends on it.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = Path(__file__).with_name("adapters")
-HOME = ROOT / ".peers"  # one environment for each peer in Python, one for those in JavaScript
+# One environment for each Python peer, one for all JavaScript peers, and the servers.
+HOME = Path(os.environ.get("PEERS_HOME") or ROOT / ".peers")
 MODULES = HOME / "node"
+
+# The tables, in the order in which they are measured. The first four share the workload "singles".
+SINGLES, LATENCY, WAITING, ROUND_TRIPS = "singles", "latency", "waiting", "round-trips"
+BATCHES, DURABLE = "batches", "durable"
+ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
+TABLES = (*ALL_SINGLES, BATCHES, DURABLE)
 
 
 @dataclass(frozen=True)
 class Peer:
-    """One row of the comparison."""
+    """One system with one configuration, for one workload."""
 
     name: str
-    server: str  # redis, redis-8, postgres, nats, quorate or quorate-1
-    packages: tuple[str, ...]  # the first one is the peer, as package==version
-    driver: tuple[str, ...]
-    worker: tuple[str, ...]
-    submits: str  # how many per call, how many calls at once
+    title: str
+    server: str  # see `servers.make`
+    packages: tuple[str, ...]  # the first is the peer itself, as package==version
+    worker: str  # the command line; empty when the client runs the work itself
     setting: str
+    tables: tuple[str, ...] = (SINGLES,)
+    workers: Mapping[str, str] = field(default_factory=dict)  # other command lines, by table
+    env: Mapping[str, str] = field(default_factory=dict)
+    keeps_results: bool = False
+    is_node: bool = False
+
+    @property
+    def workload(self) -> str:
+        return SINGLES if self.tables[0] in ALL_SINGLES else self.tables[0]
+
+    @property
+    def is_quorate(self) -> bool:
+        return not self.packages
 
     @property
     def version(self) -> str:
         return self.packages[0].rpartition("==")[2] if self.packages else "this commit"
 
     @property
-    def is_node(self) -> bool:
-        return self.driver[0] == "node"
+    def client(self) -> str:
+        adapter = self.name.partition("-")[0]
+        return f"node {adapter}_peer.mjs" if self.is_node else f"python {adapter}_peer.py"
 
     @property
     def environment(self) -> Path | None:
-        """Where it is installed; None for Quorate, which runs in the environment of the bench."""
-        if not self.packages:
+        """Where the peer is installed. Quorate runs in the environment of the benchmark."""
+        if self.is_quorate:
             return None
         return MODULES if self.is_node else HOME / self.name
 
 
-def _python(
-    name: str, server: str, packages: tuple[str, ...], worker: str, submits: str, setting: str
-) -> Peer:
-    words = tuple(worker.split())
-    return Peer(name, server, packages, ("python", f"{name}_peer.py"), words, submits, setting)
-
-
-def _node(name: str, server: str, package: str, submits: str, setting: str) -> Peer:
-    script = f"{name}_peer.mjs"
-    packages = (package, "ioredis==5.11.1") if server == "redis" else (package,)
-    return Peer(
-        name,
-        server,
-        packages,
-        ("node", script, "drive"),
-        ("node", script, "work"),
-        submits,
-        setting,
-    )
-
-
-BULK = "1,000 a call, 4 calls at once"
-THREADS = "singles, 16 threads"
-TASKS = "singles, 32 at once"
-
-# What a careful user of a peer installs beside it: without it, replies are parsed in Python.
+# What a careful user installs with a peer. Without hiredis, replies are parsed in Python.
 HIREDIS = "hiredis==3.5.0"
 UVLOOP = "uvloop==0.24.0"
 
-_QUORATE_WORKER = (
-    "python -m quorate worker quorate_peer:app --queues default --slots 2000 --log-level warning"
+_QUORATE = "python -m quorate worker quorate_peer:app --queues default --log-level warning --slots"
+_HUEY = "huey_consumer huey_peer.{} -k thread -q -w {}"
+_DRAMATIQ = "dramatiq dramatiq_peer -p 1 -t"
+_CELERY = (
+    "celery -A celery_peer worker -P threads -l warning --without-gossip --without-mingle "
+    "--without-heartbeat -c"
 )
-_GUARDS = (
-    "2,000 slots; history; keys and quotas of a tenant; the queue has a rate and a concurrency, "
-    "which do not bind"
-)
+_ASYNC = {"PEERS_ASYNC": "1"}
+_THREADS = "8 threads (64 for tasks that wait)"
+
+_THREE = Peer(
+    "quorate", "Quorate, three nodes", "quorate", (), f"{_QUORATE} 64", "64 slots",
+    ALL_SINGLES, keeps_results=True,
+)  # fmt: skip
+_ONE = replace(_THREE, name="quorate-1", title="Quorate, one node", server="quorate-1")
+_BULLMQ = Peer(
+    "bullmq", "BullMQ", "redis", ("bullmq==6.7.0", "ioredis==5.11.1"),
+    "node bullmq_peer.mjs work 64", "concurrency 64", ALL_SINGLES, keeps_results=True, is_node=True,
+)  # fmt: skip
+# These have a call that submits many jobs, so they appear in the batch table too.
+_WITH_BATCHES = (
+    Peer(
+        "rq", "RQ", "redis", ("rq==3.0.0", HIREDIS),
+        "rq worker -w rq.worker.SimpleWorker --logging_level WARNING default",
+        "SimpleWorker (no fork per job)", keeps_results=True,
+    ),
+    Peer(
+        "procrastinate", "Procrastinate", "postgres",
+        ("procrastinate==3.10.0", "psycopg[binary,pool]"),
+        "procrastinate --app procrastinate_peer.app worker -c 30 --delete-jobs always",
+        "concurrency 30, finished jobs are deleted",
+    ),
+    Peer(
+        "awa", "Awa", "postgres", ("awa-pg==0.6.9", "psycopg[binary]"), "python awa_peer.py work",
+        "512 workers",
+    ),
+    Peer(
+        "chasquimq", "ChasquiMQ", "redis-8", ("chasquimq==1.3.0", "redis==6.4.0", HIREDIS, UVLOOP),
+        "python chasquimq_peer.py work", "concurrency 100",
+    ),
+    Peer(
+        "nats", "NATS JetStream", "nats", ("nats-py==2.17.0", UVLOOP), "python nats_peer.py work",
+        "a work queue with three replicas, a push consumer",
+    ),
+    Peer(
+        "graphile", "graphile-worker", "postgres", ("graphile-worker==0.17.3",),
+        "node graphile_peer.mjs work", "concurrency 24, a local queue of 500, batched completions",
+        is_node=True,
+    ),
+)  # fmt: skip
 
 PEERS = (
+    _THREE,
+    replace(_THREE, name="quorate-async", title=f"{_THREE.title}, `async def`", env=_ASYNC,
+            tables=(SINGLES, WAITING)),
+    replace(_THREE, name="quorate-tls", title=f"{_THREE.title}, TLS", server="quorate-tls",
+            tables=(SINGLES,)),
+    _ONE,
+    replace(_ONE, name="quorate-1-async", title=f"{_ONE.title}, `async def`", env=_ASYNC,
+            tables=(SINGLES,)),
     Peer(
-        "quorate", "quorate", (), ("python", "quorate_peer.py"), tuple(_QUORATE_WORKER.split()),
-        BULK, f"three nodes, each with fsync; {_GUARDS}",
+        "huey", "Huey", "redis", ("huey[redis]==3.5.4", HIREDIS), _HUEY.format("huey", 8),
+        f"{_THREADS}, `notify_result` for round trips", ALL_SINGLES,
+        {WAITING: _HUEY.format("huey", 64), ROUND_TRIPS: _HUEY.format("notifying", 8)},
+        keeps_results=True,
     ),
     Peer(
-        "quorate-1", "quorate-1", (), ("python", "quorate_peer.py"),
-        tuple(_QUORATE_WORKER.split()), BULK, f"one node with fsync; {_GUARDS}",
+        "dramatiq", "Dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS), f"{_DRAMATIQ} 8",
+        f"{_THREADS}, results only for round trips", ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
     ),
-    _python(
-        "nats", "nats", ("nats-py==2.17.0", UVLOOP),
-        "python nats_peer.py work",
-        BULK, "JetStream, a work queue in three copies; a push consumer, faster here than pulling; "
-        "uvloop",
+    Peer(
+        "celery", "Celery", "redis", ("celery[redis]==5.7.0", HIREDIS), f"{_CELERY} 8",
+        f"{_THREADS}, prefetch multiplier 100", ALL_SINGLES, {WAITING: f"{_CELERY} 64"},
+        keeps_results=True,
     ),
-    _python(
-        "celery", "redis", ("celery[redis]==5.7.0", HIREDIS),
-        "celery -A celery_peer worker -P threads -c 8 -l warning --without-gossip "
-        "--without-mingle --without-heartbeat",
-        THREADS, "8 threads, prefetch 800, acknowledges before running (default), no results, "
-        "hiredis",
+    Peer(
+        "taskiq", "Taskiq", "redis", ("taskiq==0.13.0", "taskiq-redis==1.2.4", HIREDIS, UVLOOP),
+        "taskiq worker -w 1 --max-async-tasks 100 --log-level WARNING taskiq_peer:broker",
+        "RedisStreamBroker, 100 concurrent tasks", keeps_results=True,
     ),
-    _python(
-        "arq", "redis", ("arq==0.28.0", HIREDIS, UVLOOP), "arq arq_peer.WorkerSettings",
-        TASKS, "max_jobs 100, polls every 10 ms (default 500), no results, hiredis, uvloop",
+    Peer(
+        "saq", "SAQ", "redis", ("saq[redis]==0.26.4", "typing_extensions", HIREDIS, UVLOOP),
+        "saq saq_peer.settings --quiet", "concurrency 100", keeps_results=True,
     ),
-    _python(
-        "rq", "redis", ("rq==3.0.0", HIREDIS),
-        "rq worker -w rq.worker.SimpleWorker --logging_level WARNING default",
-        "1,000 a call, 2 calls at once", "SimpleWorker (no fork per job), no results, hiredis",
+    Peer(
+        "arq", "arq", "redis", ("arq==0.28.0", HIREDIS, UVLOOP), "arq arq_peer.WorkerSettings",
+        "100 concurrent jobs, polls every 10 ms", keeps_results=True,
     ),
-    _python(
-        "dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS),
-        "dramatiq -p 1 -t 8 dramatiq_peer", THREADS,
-        "1 process, 8 threads (default), no results, hiredis",
+    Peer(
+        "apscheduler", "APScheduler", "postgres",
+        ("apscheduler[asyncpg,sqlalchemy]==4.0.0a6", "anyio<4.9"),
+        "python apscheduler_peer.py work", "a pre-release, 100 concurrent jobs, asyncpg",
     ),
-    _python(
-        "taskiq", "redis", ("taskiq==0.13.0", "taskiq-redis==1.2.4", HIREDIS, UVLOOP),
-        "taskiq worker -w 1 --max-async-tasks 100 --log-level WARNING "
-        "taskiq_peer:broker",
-        TASKS,
-        "RedisStreamBroker, 1 process, 100 tasks at once (default), no results, hiredis, uvloop",
+    _BULLMQ,
+    *_WITH_BATCHES,
+    *(replace(peer, tables=(BATCHES,), worker=f"{_QUORATE} 2000", setting="2,000 slots")
+      for peer in (_THREE, _ONE)),
+    replace(_BULLMQ, tables=(BATCHES,), worker="node bullmq_peer.mjs work 100",
+            setting="concurrency 100, finished jobs are removed"),
+    *(replace(peer, tables=(BATCHES,)) for peer in _WITH_BATCHES),
+    *(replace(peer, tables=(DURABLE,)) for peer in (_THREE, _ONE)),
+    Peer(
+        "dbos", "DBOS", "postgres", ("dbos==3.9.0",), "",
+        "functions are called directly in 32 threads, without a queue", (DURABLE,),
     ),
-    _python(
-        "saq", "redis", ("saq[redis]==0.26.4", "typing_extensions", HIREDIS, UVLOOP),
-        "saq saq_peer.settings --quiet",
-        TASKS, "concurrency 100, no results, hiredis, uvloop",
+    Peer(
+        "restate", "Restate", "restate",
+        ("restate-sdk==1.5.5", "hypercorn==0.18.0", "aiohttp==3.14.5", UVLOOP),
+        "python restate_peer.py work", "one node, a service served by Hypercorn", (DURABLE,),
     ),
-    _python(
-        "huey", "redis", ("huey[redis]==3.5.4", HIREDIS),
-        "huey_consumer huey_peer.huey -k thread -w 8 -q",
-        THREADS, "8 threads, taken off the queue before running (its way), no results, hiredis",
-    ),
-    _python(
-        "procrastinate", "postgres", ("procrastinate==3.10.0", "psycopg[binary,pool]"),
-        "procrastinate --app procrastinate_peer.app worker -c 30 --delete-jobs always",
-        BULK, "concurrency 30, finished jobs deleted",
-    ),
-    _python(
-        "apscheduler", "postgres", ("apscheduler[asyncpg,sqlalchemy]==4.0.0a6", "anyio<4.9"),
-        "python apscheduler_peer.py work",
-        TASKS, "pre-release, max_concurrent_jobs 100, asyncpg for store and events, no results",
-    ),
-    _python(
-        "awa", "postgres", ("awa-pg==0.6.9", "psycopg[binary]"), "python awa_peer.py work",
-        BULK, "512 workers, as many as it claims at once (default)",
-    ),
-    _python(
-        "chasquimq", "redis-8", ("chasquimq==1.3.0", "redis==6.4.0", HIREDIS, UVLOOP),
-        "python chasquimq_peer.py work",
-        BULK, "concurrency 100 (default), no results, uvloop",
-    ),
-    _node("bullmq", "redis", "bullmq==6.7.0", BULK, "concurrency 100, finished jobs removed"),
-    _node(
-        "graphile", "postgres", "graphile-worker==0.17.3", BULK,
-        "concurrency 24, local queue of 500, completions batched",
+    Peer(
+        "temporal", "Temporal", "temporal", ("temporalio==1.38.0", UVLOOP),
+        "python temporal_peer.py work", "one activity per step, no workflow sandbox", (DURABLE,),
     ),
 )  # fmt: skip
 
 NOT_INSTALLABLE = {"PgQue": "its packages are clients, and no registry has the SQL of its queue"}
 
 
-def named(names: str) -> list[Peer]:
-    """The peers of a comma list; all when it is empty. ValueError for an unknown name."""
-    wanted = [name.strip() for name in names.split(",") if name.strip()]
-    known = {peer.name: peer for peer in PEERS}
-    unknown = [name for name in wanted if name not in known]
-    if unknown:
-        raise ValueError(f"unknown peers: {', '.join(unknown)}; there are {', '.join(known)}")
-    return [known[name] for name in wanted] or list(PEERS)
+def chosen(names: str = "", tables: str = "") -> list[Peer]:
+    """The peers and tables of two comma-separated lists. An empty list means all of them."""
+    wanted = _parse(names, dict.fromkeys(peer.name for peer in PEERS), "peers")
+    shown = _parse(tables, TABLES, "tables")
+    peers = [
+        replace(peer, tables=left)
+        for peer in PEERS
+        if peer.name in wanted and (left := tuple(t for t in peer.tables if t in shown))
+    ]
+    if not peers:
+        raise ValueError(f"none of the peers {names} appears in the tables {tables}")
+    return peers
+
+
+def _parse(text: str, known: Collection[str], kind: str) -> Collection[str]:
+    wanted = [name.strip() for name in text.split(",") if name.strip()]
+    if unknown := [name for name in wanted if name not in known]:
+        raise ValueError(f"unknown {kind}: {', '.join(unknown)}; choose from {', '.join(known)}")
+    return wanted or known

@@ -1,54 +1,112 @@
-"""Quorate as somebody has it who uses all that guards a cluster: keys, quotas, limits, history.
+"""A Quorate cluster with API keys, a tenant's quotas, queue limits and history switched on.
 
-None of them binds, so that what is measured is the work that they make.
+No limit is ever reached, so the figures show what it costs to check the limits.
 """
 
 from __future__ import annotations
 
+import asyncio
+import os
 import secrets
+import signal
+import sys
+from datetime import timedelta
 from pathlib import Path
 
-from chaos.live.processes import LocalCluster
+import aiohttp
+
+from bench.peers.catalogue import ROOT
+from bench.peers.processes import Process
+from chaos.live.processes import LocalCluster, loopback_places
 from quorate import Client
 from quorate.wire.keys import Role
 from quorate.wire.tenants import Quotas
 
+START_S = 60.0
 TENANT = "shop"
 ROLES: tuple[Role, ...] = ("submitter", "worker")
-JOBS_MAX = 10_000_000  # waiting, running or started in a second: never so many in a run
-
-
-def key_file(folder: Path, role: str) -> Path:
-    """Where the key for the client (`submitter`) or the worker is once the cluster runs."""
-    return folder / f"{role}.key"
+JOBS_MAX = 10_000_000  # more than any run has waiting, running or starting in a second
 
 
 class Quorate:
-    """Nodes as `make bench` starts them, which ask for keys."""
+    """One node or three. With TLS, both the API and the traffic between nodes are encrypted."""
 
-    def __init__(self, folder: Path, nodes: int) -> None:
+    def __init__(self, folder: Path, nodes: int, *, has_tls: bool = False) -> None:
         self._folder = folder
-        self._admin = f"qrt_0_{secrets.token_hex(32)}"
-        first = key_file(folder, "admin")
-        first.write_text(self._admin)
-        env = {"QUORATE_ACCESS_KEY_FILE": str(first)}
-        self._cluster = LocalCluster(folder, nodes, ("--log-level", "warning"), env)
-        self.url = self._cluster.urls
+        (folder / "admin.key").write_text(f"qrt_0_{secrets.token_hex(32)}")
+        places = loopback_places(nodes)
+        flags = ["--log-level", "warning", "--access-key-file", str(folder / "admin.key")]
+        if has_tls:
+            flags += _certificates(folder, [place.raft for place in places])
+        self._cluster = LocalCluster(folder, flags=flags, places=places)
+        self._trust = {"SSL_CERT_FILE": str(folder / "ca.crt")} if has_tls else {}
+        self.url = self._cluster.urls.replace("http:", "https:" if has_tls else "http:")
+
+    def env(self, role: str) -> dict[str, str]:
+        """The environment of a process that uses the key of this role."""
+        key_file = str(self._folder / f"{role}.key")
+        return {"QUORATE_NODES": self.url, "QUORATE_KEY_FILE": key_file, **self._trust}
 
     async def start(self) -> None:
-        await self._cluster.__aenter__()
-        async with Client(self.url, key=self._admin) as client:
-            for role in ROLES:
-                made = await client.access.create(role, role, tenant=TENANT)
-                key_file(self._folder, role).write_text(made.key)
-            quotas = Quotas(jobs=JOBS_MAX, running=JOBS_MAX, submissions_per_minute=JOBS_MAX)
-            await client.access.set_quotas(TENANT, quotas)
-            await client.queues.change(
-                f"{TENANT}.default", concurrency=JOBS_MAX, rate=f"{JOBS_MAX}/s", burst=JOBS_MAX
-            )
+        """The cluster is set up by a child process, which reads SSL_CERT_FILE as it starts."""
+        await asyncio.gather(*(node.start() for node in self._cluster.nodes))
+        env = {**os.environ, "PYTHONPATH": str(ROOT), **self.env("admin")}
+        setup = Process("setup", [sys.executable, "-m", __name__], self._folder, env)
+        await setup.start()
+        try:
+            if await setup.wait() != 0:
+                logs = [each.log_text()[-1500:] for each in (setup, *self._cluster.nodes)]
+                raise RuntimeError("\n".join(["the cluster could not be set up", *logs]))
+        finally:
+            await setup.end(signal.SIGKILL)
 
     async def stop(self) -> None:
-        await self._cluster.stop()
+        await self._cluster.kill()
 
     def pids(self) -> list[int]:
         return [node.pid for node in self._cluster.nodes]
+
+
+def _certificates(folder: Path, nodes: list[str]) -> list[str]:
+    """Write an authority and one certificate for all nodes. Returns the nodes' flags."""
+    from quorate.cli.access.certificates import issue, make_authority  # needs `cryptography`
+
+    authority = make_authority(timedelta(days=2))
+    issued = issue(authority, nodes, [], timedelta(days=1))
+    ca, cert, key = (folder / name for name in ("ca.crt", "node.crt", "node.key"))
+    ca.write_bytes(authority.certificate_pem())
+    cert.write_bytes(issued.certificate_pem())
+    key.touch(0o600)
+    key.write_bytes(issued.key_pem())
+    flags = ["--raft-tls-ca", ca, "--raft-tls-cert", cert, "--raft-tls-key", key]
+    return [*map(str, [*flags, "--http-tls-cert", cert, "--http-tls-key", key])]
+
+
+async def _set_up() -> None:
+    """Wait until all nodes are ready, then create the keys in the current folder and the limits."""
+    nodes = os.environ["QUORATE_NODES"]
+    async with asyncio.timeout(START_S), aiohttp.ClientSession() as session:
+        for url in nodes.split(","):
+            while not await _is_ready(session, url):  # noqa: ASYNC110  (another process)
+                await asyncio.sleep(0.05)
+    async with Client(nodes) as client:
+        for role in ROLES:
+            made = await client.access.create(role, role, tenant=TENANT)
+            await asyncio.to_thread(Path(f"{role}.key").write_text, made.key)
+        quotas = Quotas(jobs=JOBS_MAX, running=JOBS_MAX, submissions_per_minute=JOBS_MAX)
+        await client.access.set_quotas(TENANT, quotas)
+        await client.queues.change(
+            f"{TENANT}.default", concurrency=JOBS_MAX, rate=f"{JOBS_MAX}/s", burst=JOBS_MAX
+        )
+
+
+async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
+    try:
+        async with session.get(f"{url}/readyz") as response:
+            return response.status == 200
+    except aiohttp.ClientConnectorError:
+        return False
+
+
+if __name__ == "__main__":
+    asyncio.run(_set_up())

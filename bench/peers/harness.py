@@ -1,218 +1,238 @@
-"""Runs one peer through the same four measurements as all others.
+"""Starts one peer and measures it for each of its tables.
 
-The worker is warm and the queue empty when the first begins. Times come from the records that the
-tasks and the client write, all from one clock; the servers are asked only whether anything is left.
+Before each measurement the worker is warm and the queue is empty. Times come from the records that
+tasks and producers write, all from one clock. The servers are only asked whether jobs are left.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 import time
-from dataclasses import dataclass, replace
-from math import nan
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from bench.harness import quantile
-from bench.peers import cluster, servers
+from bench.peers import catalogue, servers
+from bench.peers.adapters import kit
 from bench.peers.catalogue import ADAPTERS, MODULES, ROOT, Peer
+from bench.peers.cluster import Quorate
 from bench.peers.outcome import Ledger, check, latencies_ms
 from bench.peers.processes import Driver, Process, cpu_seconds, memory_mib
 
+PRODUCERS = 8
+FUNCTIONS = 32  # side by side
 RATE_PER_S = 200
-WARM_JOBS = 200
-WARM_S = 1.0
 BOOT_S = 60.0
-STALL_S = 20.0  # without one more job started
-JOBS_MIN = 100
+STALL_S = 20.0  # without progress
+WARM_SHARE = 0.25  # of the duration of a measurement
+
+Figures = dict[str, float]  # one row of one table in one round, by column
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How much work; a slow peer gets less, so that none of its measurements takes long."""
+    """How long to measure. Each peer gets about as many jobs as it can run in that time."""
 
-    jobs: int = 50_000
-    latency_s: float = 5.0
-    seconds_max: float = 4.0
+    seconds: float = 1.5
+    latency_s: float = 2.5
 
 
 @dataclass(frozen=True)
-class Figures:
-    """What one peer did in one round. Rates in jobs/s."""
+class Timing:
+    """One load, from the first submission until the last job has run."""
 
-    peer: str
-    jobs: int
-    submit: float
-    end_to_end: float
-    drain: float
-    cpu_s: float  # for 10,000 jobs end to end, all processes
-    p50_ms: float
-    p99_ms: float
-    memory_mib: float  # of the server's processes and one worker, warm and without jobs
-    faults: str = "none"
+    count: int
+    seconds: float
+    submit_seconds: float
+    cpu_s: Sequence[float]  # of the servers, the worker and the clients, until all is finished
 
 
-@dataclass
 class Run:
-    """One peer, started: its server, its client, its worker and what they wrote."""
+    """One started peer: its servers, its clients, its worker and their records."""
 
-    peer: Peer
-    server: servers.Server
-    driver: Driver
-    worker: Process
-    ledger: Ledger
-    submitted: int = 0
+    def __init__(self, peer: Peer, folder: Path) -> None:
+        (folder / "records").mkdir()
+        (folder / "server").mkdir()
+        self.peer, self.folder = peer, folder
+        self.server = servers.make(peer.server, folder / "server")
+        self.ledger = Ledger(folder / "records")
+        self.clients = [
+            Driver(f"client-{n}", _command(peer, peer.client), folder, self._env("submitter", n))
+            for n in range(PRODUCERS if peer.workload == catalogue.SINGLES else 1)
+        ]
+        self.worker: Process | None = None
+        self.submitted = 0
+        self.records_each = kit.STEPS if peer.workload == catalogue.DURABLE else 1
 
-    def roots(self) -> list[int]:
-        return [*self.server.pids(), self.driver.pid, self.worker.pid]
+    def _env(self, role: str, client: int | None = None) -> dict[str, str]:
+        path = [ADAPTERS, ROOT] if self.peer.is_quorate else [ADAPTERS]
+        return {
+            **os.environ,
+            **self.peer.env,
+            **(self.server.env(role) if isinstance(self.server, Quorate) else {}),
+            "PYTHONPATH": os.pathsep.join(map(str, path)),
+            "PEERS_URL": self.server.url,
+            "PEERS_WORKLOAD": self.peer.workload,
+            "PEERS_CLIENT": str(client),
+            "PEERS_RECORDS": str(self.ledger.folder),
+            "PEERS_MODULES": str(MODULES),
+            "RQ_REDIS_URL": self.server.url,
+        }
 
-    async def submit(self, count: int) -> dict[str, int]:
-        answer = await self.driver.order("submit", first=self.submitted, count=count)
+    async def start(self) -> None:
+        await self.server.start()
+        await self.clients[0].begin()  # It creates the schema, if the peer has one.
+        await self.use_worker(self.peer.tables[0])
+        await asyncio.gather(*(client.begin() for client in self.clients[1:]))
+
+    async def use_worker(self, table: str) -> None:
+        """Start the worker that the peer uses for this table, unless it is running already."""
+        line = self.peer.workers.get(table, self.peer.worker)
+        if not line or (self.worker and self.worker.argv == _command(self.peer, line)):
+            return
+        if self.worker is not None:
+            await self.worker.end()
+        self.worker = Process("worker", _command(self.peer, line), self.folder, self._env("worker"))
+        await self.worker.start()
+
+    async def stop(self) -> None:
+        processes = [*self.clients, *([self.worker] if self.worker else [])]
+        await asyncio.gather(*(process.end(signal.SIGKILL) for process in processes))
+        await self.server.stop()
+
+    def groups(self) -> tuple[list[int], list[int], list[int]]:
+        """The process ids of the servers, the worker and the clients."""
+        worker = [self.worker.pid] if self.worker else []
+        return self.server.pids(), worker, [client.pid for client in self.clients]
+
+    async def load(self, count: int, tasks: Sequence[str] = kit.QUICK, rate: int = 0) -> Timing:
+        """Submit `count` jobs, as fast as possible or at `rate` a second, and wait for them."""
+        first, stride = self.submitted, len(self.clients)
+        share = {"first": first, "count": count, "stride": stride, "tasks": tasks, "rate": rate}
+        await asyncio.gather(
+            *(each.order("prepare", offset=n, **share) for n, each in enumerate(self.clients))
+        )
+        before = [cpu_seconds(group) for group in self.groups()]
+        start_ns = time.time_ns()
+        await asyncio.gather(*(each.order("go", start_ns=start_ns) for each in self.clients))
+        submitted_ns = time.time_ns()
         self.submitted += count
-        return answer
+        await self._all_ran(BOOT_S if first == 0 else STALL_S)
+        await self._nothing_left()
+        cpu_s = [cpu_seconds(group) - s for group, s in zip(self.groups(), before, strict=True)]
+        end_ns = max(submitted_ns, self.ledger.last_ns())
+        return Timing(count, (end_ns - start_ns) / 1e9, (submitted_ns - start_ns) / 1e9, cpu_s)
 
-    async def all_started(self, stall_s: float = STALL_S) -> None:
-        """Wait until as many tasks started as were submitted. TimeoutError names who stalled."""
-        seen, since = -1, time.monotonic()
-        while seen < self.submitted:
-            self.worker.check_running()
-            count = self.ledger.ran_count()
+    async def timed(self, seconds: float, least: int, tasks: Sequence[str] = kit.QUICK) -> Timing:
+        """Warm up with growing loads, then measure one that takes about `seconds`."""
+        await self.load(len(self.clients), tasks)  # Everybody connects and loads their code.
+        warm = await self.load(least, tasks)
+        while warm.seconds < seconds * WARM_SHARE / 2:
+            enough = int(warm.count / warm.seconds * seconds * WARM_SHARE)
+            warm = await self.load(enough, tasks)
+        return await self.load(max(int(warm.count / warm.seconds * seconds), least), tasks)
+
+    async def _all_ran(self, stall_s: float) -> None:
+        seen, since, expected = -1, time.monotonic(), self.submitted * self.records_each
+        while (count := self.ledger.ran_count()) < expected:
+            if self.worker is not None:
+                self.worker.check_running()
             if count > seen:
                 seen, since = count, time.monotonic()
             if time.monotonic() - since > stall_s:
-                text = f"{self.peer.name}: {seen} of {self.submitted} jobs started, then none"
-                raise TimeoutError(f"{text}\n{self.worker.log_text()[-2000:]}")
-            await asyncio.sleep(0.01)
+                log = self.worker.log_text()[-2000:] if self.worker else ""
+                raise TimeoutError(f"only {seen} of {expected} jobs ran\n{log}")
+            await asyncio.sleep(0.02)
 
-    async def nothing_left(self) -> None:
-        """Wait until the peer itself says that every job is finished."""
+    async def _nothing_left(self) -> None:
+        """Wait until the peer itself reports that every job is finished."""
         deadline = time.monotonic() + STALL_S
-        while left := (await self.driver.order("left"))["left"]:
+        while left := (await self.clients[0].order("left", submitted=self.submitted))["left"]:
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{self.peer.name} says that {left} jobs are unfinished")
-            await asyncio.sleep(0.1)
+                raise TimeoutError(f"the peer reports {left} unfinished jobs")
+            await asyncio.sleep(0.02)
 
 
-async def measure(peer: Peer, plan: Plan, folder: Path) -> Figures:
-    """All measurements of one peer, on a server of its own."""
-    run = _prepare(peer, folder)
+async def measure(peer: Peer, plan: Plan, folder: Path) -> dict[str, Figures]:
+    """The peer's figures by table. Raises ValueError unless every job ran exactly once."""
+    run, figures = Run(peer, folder), {}
     try:
-        await run.server.start()
-        await run.driver.begin()
-        await run.worker.start()
-        jobs_max, memory = await _warm(run, plan)
-        return replace(await _measure(run, jobs_max, plan), memory_mib=memory)
+        await run.start()
+        for table in peer.tables:
+            await run.use_worker(table)
+            figures[table] = await MEASUREMENTS[table](run, plan)
     finally:
-        await run.worker.end()
-        await run.driver.end()
-        await run.server.stop()
+        await run.stop()
+    if faults := check(range(run.submitted * run.records_each), run.ledger.ran()):
+        raise ValueError(f"not every job ran exactly once: {faults}")
+    return figures
 
 
-def _prepare(peer: Peer, folder: Path) -> Run:
-    (folder / "records").mkdir()
-    (folder / "server").mkdir()
-    server = servers.make(peer.server, folder / "server")
-    env = _environment(peer, server.url, folder / "records")
-    keys = [
-        {"QUORATE_KEY_FILE": str(cluster.key_file(folder / "server", r))} for r in cluster.ROLES
-    ]
-    driver = Driver("driver", _command(peer, peer.driver), folder, env | keys[0])
-    worker = Process("worker", _command(peer, peer.worker), folder, env | keys[1])
-    return Run(peer, server, driver, worker, Ledger(folder / "records"))
+def _command(peer: Peer, line: str) -> list[str]:
+    """The first word is a program in the peer's environment. Scripts are in the adapters folder."""
+    program, *words = line.split()
+    if not peer.is_node:
+        home = peer.environment
+        program = str((Path(sys.executable).parent if home is None else home / "bin") / program)
+    return [program, *(str(ADAPTERS / w) if (ADAPTERS / w).is_file() else w for w in words)]
 
 
-def _environment(peer: Peer, url: str, records: Path) -> dict[str, str]:
-    path = [str(ADAPTERS)] if peer.packages else [str(ADAPTERS), str(ROOT)]
+def _throughput(timing: Timing, each: int = 1) -> Figures:
+    """The rate, and CPU microseconds per job. A durable function counts as `each` steps."""
+    count = timing.count * each
+    server, worker, client = (seconds / count * 1e6 for seconds in timing.cpu_s)
     return {
-        **os.environ,
-        "PYTHONPATH": os.pathsep.join(path),
-        "PEERS_URL": url,
-        "PEERS_RECORDS": str(records),
-        "PEERS_MODULES": str(MODULES),
-        "QUORATE_NODES": url,
-        "RQ_REDIS_URL": url,
+        "rate": count / timing.seconds,
+        "server_us": server,
+        "worker_us": worker,
+        "client_us": client,
+        "cpu_us": server + worker + client,
     }
 
 
-def _command(peer: Peer, words: tuple[str, ...]) -> list[str]:
-    """The first word is a program of the peer's environment; scripts are files of the adapters."""
-    program = words[0]
-    if not peer.is_node:
-        place = (
-            Path(sys.executable).parent if peer.environment is None else peer.environment / "bin"
-        )
-        program = str(place / program)
-    return [program, *(str(ADAPTERS / w) if (ADAPTERS / w).is_file() else w for w in words[1:])]
+async def _singles(run: Run, plan: Plan) -> Figures:
+    figures = _throughput(await run.timed(plan.seconds, 4 * PRODUCERS))
+    if run.peer.keeps_results:
+        await asyncio.gather(*(client.order("verify") for client in run.clients))
+    server, worker, _ = run.groups()
+    return figures | {"memory_mib": memory_mib([*server, *worker])}
 
 
-async def _warm(run: Run, plan: Plan) -> tuple[int, float]:
-    """Let everybody connect and load their code. How many jobs there is time for, and the memory
-    of the server and the worker when they have nothing to do."""
-    await run.submit(1)
-    await run.all_started(BOOT_S)
-    rate = await _rate(run, WARM_JOBS)
-    memory = memory_mib([*run.server.pids(), run.worker.pid])
-    if rate * WARM_S > WARM_JOBS:  # they were too few to tell, and to have all code compiled
-        rate = await _rate(run, min(int(rate * WARM_S), plan.jobs))
-    return max(int(rate * plan.seconds_max), JOBS_MIN), memory
-
-
-async def _rate(run: Run, jobs: int) -> float:
-    began = time.monotonic()
-    await run.submit(jobs)
-    await run.all_started()
-    rate = jobs / (time.monotonic() - began)
-    await run.nothing_left()
-    return rate
-
-
-async def _measure(run: Run, jobs_max: int, plan: Plan) -> Figures:
-    jobs = min(plan.jobs, jobs_max)
-    figures = await _end_to_end(run, jobs)
-    p50_ms = p99_ms = nan  # of slower ones they would only tell how long the run was
-    if figures.end_to_end >= RATE_PER_S:
-        p50_ms, p99_ms = await _latency(run, int(plan.latency_s * RATE_PER_S))
-    await run.worker.end()
-    submit, drain = await _backlog(run, jobs)
-    faults = check(range(run.submitted), run.ledger.ran())
-    return replace(
-        figures, submit=submit, drain=drain, p50_ms=p50_ms, p99_ms=p99_ms, faults=str(faults)
-    )
-
-
-async def _end_to_end(run: Run, jobs: int) -> Figures:
-    """Submit as fast as the client can while the worker runs them; CPU time until all is quiet."""
-    cpu, first = cpu_seconds(run.roots()), run.submitted
-    answer = await run.submit(jobs)
-    await run.all_started()
-    await run.nothing_left()
-    cpu = cpu_seconds(run.roots()) - cpu
-    last_ns = max(at_ns for number, at_ns in run.ledger.ran() if number >= first)
-    return Figures(
-        peer=run.peer.name, jobs=jobs, submit=0.0, drain=0.0, p50_ms=0.0, p99_ms=0.0,
-        end_to_end=jobs * 1e9 / (last_ns - answer["began_ns"]),
-        cpu_s=cpu / jobs * 10_000, memory_mib=0.0,
-    )  # fmt: skip
-
-
-async def _latency(run: Run, jobs: int) -> tuple[float, float]:
-    """p50 and p99 in ms from before the call that submits to the first line of the task."""
-    await run.driver.order("pace", first=run.submitted, count=jobs, rate=RATE_PER_S)
-    run.submitted += jobs
-    await run.all_started()
-    await run.nothing_left()
-    latencies = latencies_ms(run.ledger.sent(), run.ledger.ran())
-    return quantile(latencies, 0.5), quantile(latencies, 0.99)
-
-
-async def _backlog(run: Run, jobs: int) -> tuple[float, float]:
-    """Submissions per second without a worker; then a fresh worker's rate on that backlog."""
+async def _latency(run: Run, plan: Plan) -> Figures:
+    """Milliseconds from just before the submitting call to the first line of the task."""
+    await run.load(PRODUCERS)
     first = run.submitted
-    answer = await run.submit(jobs)
-    await run.worker.start()
-    await run.all_started(BOOT_S)
-    await run.nothing_left()
-    starts_ns = [at_ns for number, at_ns in run.ledger.ran() if number >= first]
-    submit = jobs * 1e9 / (answer["ended_ns"] - answer["began_ns"])
-    return submit, (jobs - 1) * 1e9 / (max(starts_ns) - min(starts_ns))
+    await run.load(max(int(plan.latency_s * RATE_PER_S), 1), rate=RATE_PER_S)
+    sent = [record for record in run.ledger.sent() if record[0] >= first]
+    latencies = latencies_ms(sent, run.ledger.ran())
+    return {"p50_ms": quantile(latencies, 0.5), "p99_ms": quantile(latencies, 0.99)}
+
+
+async def _waiting(run: Run, plan: Plan) -> Figures:
+    return _throughput(await run.timed(plan.seconds * 2 / 3, 16 * PRODUCERS, [kit.WAITING]))
+
+
+async def _round_trips(run: Run, plan: Plan) -> Figures:
+    return _throughput(await run.timed(plan.seconds * 2 / 3, 4 * PRODUCERS, [kit.ROUND_TRIP]))
+
+
+async def _batches(run: Run, plan: Plan) -> Figures:
+    return _throughput(await run.timed(plan.seconds, 50))
+
+
+async def _durable(run: Run, plan: Plan) -> Figures:
+    return _throughput(await run.timed(plan.seconds, FUNCTIONS), kit.STEPS)
+
+
+MEASUREMENTS = {
+    catalogue.SINGLES: _singles,
+    catalogue.LATENCY: _latency,
+    catalogue.WAITING: _waiting,
+    catalogue.ROUND_TRIPS: _round_trips,
+    catalogue.BATCHES: _batches,
+    catalogue.DURABLE: _durable,
+}

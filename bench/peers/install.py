@@ -12,14 +12,16 @@ import sys
 from pathlib import Path
 
 from bench.peers.catalogue import MODULES, Peer
-from bench.peers.servers import REDIS_8, postgres_program
+from bench.peers.servers import REDIS_8, RESTATE, RESTATE_HOME, TEMPORAL, postgres_program
 
 NODE_HINT = "node and npm (Debian: apt-get install nodejs npm)"
 REDIS_HINT = "redis-server 6.2 or later (Debian: apt-get install redis-server)"
-REDIS_8_HINT = "micromamba, which gets redis-server 8 from conda-forge"
+CONDA_HINT = "micromamba, to install {} from conda-forge"
 NATS_HINT = "nats-server (Debian: apt-get install nats-server)"
 POSTGRES_HINT = "initdb and postgres 13 or later (Debian: apt-get install postgresql)"
-REDIS_8_PACKAGE = "redis-server=8.8"
+RESTATE_PACKAGE = "@restatedev/restate-server@1.8.1"
+# The servers that come from conda-forge: the program and its package.
+CONDA = {"redis-8": (REDIS_8, "redis-server=8.8"), "temporal": (TEMPORAL, "temporalio-cli")}
 _INSTALLED = "installed.txt"
 
 
@@ -28,13 +30,14 @@ def missing(peer: Peer) -> list[str]:
     lacks = []
     if peer.server == "redis" and shutil.which("redis-server") is None:
         lacks.append(REDIS_HINT)
-    if peer.server == "redis-8" and not REDIS_8.exists() and shutil.which("micromamba") is None:
-        lacks.append(REDIS_8_HINT)
+    if peer.server in CONDA and _lacks_server(peer) and shutil.which("micromamba") is None:
+        lacks.append(CONDA_HINT.format(CONDA[peer.server][1]))
     if peer.server == "nats" and shutil.which("nats-server") is None:
         lacks.append(NATS_HINT)
     if peer.server == "postgres" and None in (postgres_program("initdb"), _postgres()):
         lacks.append(POSTGRES_HINT)
-    if peer.is_node and (shutil.which("node") is None or shutil.which("npm") is None):
+    needs_npm = peer.is_node or peer.server == "restate"
+    if needs_npm and (shutil.which("node") is None or shutil.which("npm") is None):
         lacks.append(NODE_HINT)
     return lacks
 
@@ -43,8 +46,15 @@ def _postgres() -> Path | None:
     return postgres_program("postgres")
 
 
+def _lacks_server(peer: Peer) -> bool:
+    """Whether the peer has a server that is installed with it, and that server is missing."""
+    if peer.server in CONDA:
+        return not CONDA[peer.server][0].exists()
+    return peer.server == "restate" and not RESTATE.exists()
+
+
 def is_installed(peer: Peer) -> bool:
-    if peer.server == "redis-8" and not REDIS_8.exists():
+    if _lacks_server(peer):
         return False
     return peer.environment is None or _mark(peer).read_text() == _wanted(peer)
 
@@ -54,13 +64,14 @@ def install(peer: Peer) -> None:
     if is_installed(peer):
         return
     print(f"installing {' '.join(peer.packages)} ...", file=sys.stderr, flush=True)
-    if peer.server == "redis-8" and not REDIS_8.exists():
-        place = str(REDIS_8.parents[1])
-        _run(
-            ["micromamba", "create", "-y", "-q", "-p", place, "-c", "conda-forge", REDIS_8_PACKAGE]
-        )
+    if peer.server in CONDA and _lacks_server(peer):
+        program, package = CONDA[peer.server]
+        place = str(program.parents[1])
+        _run(["micromamba", "create", "-y", "-q", "-p", place, "-c", "conda-forge", package])
+    elif _lacks_server(peer):
+        _npm_install(RESTATE_HOME, [RESTATE_PACKAGE])
     if peer.is_node:
-        _install_node(peer)
+        _npm_install(MODULES, [package.replace("==", "@") for package in peer.packages])
     else:
         _install_python(peer)
     _mark(peer).write_text(_wanted(peer))
@@ -74,10 +85,10 @@ def _install_python(peer: Peer) -> None:
     _run([*pip, "install", "--quiet", "--disable-pip-version-check", *peer.packages])
 
 
-def _install_node(peer: Peer) -> None:
-    MODULES.mkdir(parents=True, exist_ok=True)
-    flags = ["--no-audit", "--no-fund", "--ignore-scripts", "--prefix", str(MODULES)]
-    _run(["npm", "install", *flags, *(package.replace("==", "@") for package in peer.packages)])
+def _npm_install(folder: Path, packages: list[str]) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    flags = ["--no-audit", "--no-fund", "--ignore-scripts", "--prefix", str(folder)]
+    _run(["npm", "install", *flags, *packages])
 
 
 def _run(command: list[str]) -> None:

@@ -66,6 +66,12 @@ def _count(path: Path) -> int:
         return bisect_left(places, True, key=is_free)
 
 
+def _last_ns(path: Path) -> int:
+    with path.open("rb") as file:
+        file.seek(max(_count(path) - 1, 0) * RECORD.size)
+        return int(RECORD.unpack(file.read(RECORD.size))[1])
+
+
 class Ledger:
     """The folder into which the tasks and the client of one run write their records."""
 
@@ -82,6 +88,9 @@ class Ledger:
     def ran(self) -> list[Record]:
         return read(self._ran_paths())
 
+    def last_ns(self) -> int:
+        """When the latest record was written."""
+        return max(map(_last_ns, self._ran_paths()))
+
     def sent(self) -> list[Record]:
-        path = self.folder / "sent.bin"
-        return read([path] if path.exists() else [])
+        return read(sorted(self.folder.glob("sent-*.bin")))

@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import signal
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from quorate.children import Child
 STOP_S = 15.0
 ORDER_S = 60.0  # the longest that one order may take
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-_PPID, _UTIME, _CSTIME = 1, 11, 14  # fields of /proc/*/stat, counted from behind the name
+_PPID, _CUTIME, _CSTIME = 1, 13, 14  # fields of /proc/*/stat, counted from behind the name
 
 
 async def launch_group(
@@ -64,7 +65,7 @@ class Driver(Process):
         await self.start()
         await self._answer()
 
-    async def order(self, do: str, **fields: int) -> dict[str, int]:
+    async def order(self, do: str, **fields: object) -> dict[str, int]:
         assert isinstance(self._process, asyncio.subprocess.Process)
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"do": do, **fields}).encode() + b"\n")
@@ -101,10 +102,13 @@ def family(roots: Iterable[int]) -> list[int]:
 
 def cpu_seconds(roots: Iterable[int]) -> float:
     """User and system time of the family, with that of children which ended and were waited for."""
-    ticks = 0
+    seconds = 0.0
     for pid in family(roots):
-        ticks += sum(int(field) for field in _stat(pid)[_UTIME : _CSTIME + 1])
-    return ticks / TICKS_PER_S
+        with contextlib.suppress(OSError):
+            # The id that clock_getcpuclockid(3) returns. Unlike `stat`, it counts nanoseconds.
+            seconds += time.clock_gettime(~pid << 3 | 2)
+        seconds += sum(map(int, _stat(pid)[_CUTIME : _CSTIME + 1])) / TICKS_PER_S
+    return seconds
 
 
 def memory_mib(roots: Iterable[int]) -> float:

@@ -1,18 +1,21 @@
-"""What a peer stores its jobs in: Redis, PostgreSQL, three servers of NATS, or nodes of Quorate.
+"""The servers in which the peers store their jobs.
 
-Each is started for one peer in an empty folder and ended after it. What was acknowledged has been
-through fsync, but for NATS.
+Each server is started for one peer in an empty folder and stopped afterwards. Except for NATS and
+Temporal's development server, they all call fsync before they acknowledge a write.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import platform
 import pwd
+import re
 import shutil
 import signal
 import subprocess
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Protocol
 
@@ -23,6 +26,10 @@ from chaos.live.processes import free_ports
 
 START_S = 30.0
 REDIS_8 = HOME / "redis-8/bin/redis-server"  # Debian has 7
+TEMPORAL = HOME / "temporal-cli/bin/temporal"
+RESTATE_HOME = HOME / "restate-server"
+_CPU = "arm64" if platform.machine() == "aarch64" else "x64"
+RESTATE = RESTATE_HOME / f"node_modules/@restatedev/restate-server-linux-{_CPU}/bin/restate-server"
 NATS_SERVERS = 3
 POSTGRES_FOLDERS = "/usr/lib/postgresql/*/bin"
 
@@ -53,7 +60,7 @@ class Redis:
         await _listening(self._process, self._port)
 
     async def stop(self) -> None:
-        await self._process.end()
+        await self._process.end(signal.SIGKILL)
 
     def pids(self) -> list[int]:
         return [self._process.pid]
@@ -75,7 +82,7 @@ class Postgres:
         if self._as_user:
             shutil.chown(self._folder, _unprivileged_user())
         argv = [*self._as_user, str(_found("initdb")), "-D", str(self._folder / "data")]
-        argv += ["-U", "peers", "-A", "trust", "-E", "UTF8", "--locale=C"]
+        argv += ["-U", "peers", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"]
         made = await asyncio.create_subprocess_exec(
             *argv, stdout=subprocess.DEVNULL, cwd=self._folder
         )
@@ -121,10 +128,62 @@ class Nats:
             await _listening(process, port)
 
     async def stop(self) -> None:
-        await asyncio.gather(*(process.end() for process in self._processes))
+        await asyncio.gather(*(process.end(signal.SIGKILL) for process in self._processes))
 
     def pids(self) -> list[int]:
         return [process.pid for process in self._processes]
+
+
+class Restate:
+    """One Restate node with its default durability. `url` lists ingress, admin API and worker."""
+
+    def __init__(self, folder: Path) -> None:
+        ingress, admin, worker, node = free_ports(4)
+        self.url = ",".join(f"http://127.0.0.1:{port}" for port in (ingress, admin, worker))
+        self._ports = (ingress, admin)
+        config = folder / "restate.toml"
+        config.write_text(
+            f'base-dir = "{folder / "data"}"\nlisten-mode = "tcp"\nbind-ip = "127.0.0.1"\n'
+            f'bind-port = {node}\nadvertised-host = "127.0.0.1"\n'
+            'log-filter = "warn"\ndisable-telemetry = true\n'
+            f'[ingress]\nbind-address = "127.0.0.1:{ingress}"\n'
+            f'[admin]\nbind-address = "127.0.0.1:{admin}"\n'
+        )
+        argv = [str(RESTATE), "--config-file", str(config)]
+        self._process = Process("restate", argv, folder, os.environ)
+
+    async def start(self) -> None:
+        await self._process.start()
+        for port in self._ports:
+            await _listening(self._process, port)
+
+    async def stop(self) -> None:
+        await self._process.end(signal.SIGKILL)
+
+    def pids(self) -> list[int]:
+        return [self._process.pid]
+
+
+class Temporal:
+    """Temporal's development server on an SQLite file. It is not a production set-up."""
+
+    def __init__(self, folder: Path) -> None:
+        self._port, http, metrics = free_ports(3)
+        self.url = f"127.0.0.1:{self._port}"
+        argv = [str(TEMPORAL), "server", "start-dev", "--headless", "--log-level", "error"]
+        argv += ["--ip", "127.0.0.1", "--port", str(self._port), "--http-port", str(http)]
+        argv += ["--metrics-port", str(metrics), "--db-filename", str(folder / "temporal.db")]
+        self._process = Process("temporal", argv, folder, os.environ)
+
+    async def start(self) -> None:
+        await self._process.start()
+        await _listening(self._process, self._port)
+
+    async def stop(self) -> None:
+        await self._process.end(signal.SIGKILL)
+
+    def pids(self) -> list[int]:
+        return [self._process.pid]
 
 
 def make(kind: str, folder: Path) -> Server:
@@ -134,20 +193,27 @@ def make(kind: str, folder: Path) -> Server:
         return Postgres(folder)
     if kind == "nats":
         return Nats(folder)
-    return Quorate(folder, 1 if kind == "quorate-1" else 3)
+    if kind == "restate":
+        return Restate(folder)
+    if kind == "temporal":
+        return Temporal(folder)
+    return Quorate(folder, 1 if kind == "quorate-1" else 3, has_tls=kind == "quorate-tls")
 
 
 def program(kind: str) -> str:
     return {
         "redis": "redis-server", "redis-8": str(REDIS_8), "nats": "nats-server",
-        "postgres": str(postgres_program("postgres")),
+        "postgres": str(postgres_program("postgres")), "restate": str(RESTATE),
+        "temporal": str(TEMPORAL),
     }[kind]  # fmt: skip
 
 
-def version(kind: str) -> str:
-    """What the program of the server calls itself."""
+@cache
+def release(kind: str) -> str:
+    """The major and minor version that the server reports."""
     done = subprocess.run([program(kind), "--version"], capture_output=True, text=True, check=True)
-    return done.stdout.strip()
+    found = re.search(r"\d+\.\d+", done.stdout)
+    return found[0] if found else ""
 
 
 def postgres_program(name: str) -> Path | None:
@@ -184,7 +250,7 @@ async def _listening(process: Process, port: int) -> None:
             try:
                 _, writer = await asyncio.open_connection("127.0.0.1", port)
             except OSError:
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(0.02)
             else:
                 writer.close()
                 return

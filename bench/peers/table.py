@@ -1,106 +1,119 @@
-"""The tables of a run: medians and spread over the rounds, and ratios within each round."""
+"""The tables of a run: the median and the spread of each figure over the rounds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from math import isnan
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median
 
+from bench.peers import catalogue, servers
 from bench.peers.catalogue import Peer
 from bench.peers.harness import Figures
 
-REFERENCE = "quorate"
-Round = Mapping[str, Figures]  # by the peer's name
-
-# Name of the column, the figure, its text, and whether more of it is better.
-Column = tuple[str, Callable[[Figures], float], str, bool]
-COLUMNS: Sequence[Column] = (
-    ("submit, jobs/s", lambda f: f.submit, ",.0f", True),
-    ("end to end, jobs/s", lambda f: f.end_to_end, ",.0f", True),
-    ("backlog, jobs/s", lambda f: f.drain, ",.0f", True),
-    ("CPU-s per 10,000", lambda f: f.cpu_s, ".2f", False),
-    ("p50 ms", lambda f: f.p50_ms, ".2f", False),
-    ("p99 ms", lambda f: f.p99_ms, ".2f", False),
-    ("memory MiB", lambda f: f.memory_mib, ".0f", False),
-)
+Round = Mapping[tuple[str, str], Figures]  # by table and peer name
 
 
-def figures_table(peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
-    """One line for each peer that was measured."""
-    lines = [
-        f"| peer | jobs | {' | '.join(name for name, *_ in COLUMNS)} | each job ran once |",
-        "|---" * (len(COLUMNS) + 3) + "|",
-    ]
-    for peer in peers:
-        found = [each[peer.name] for each in rounds if peer.name in each]
-        if found:
-            cells = [cell([figure(each) for each in found], text) for _, figure, text, _ in COLUMNS]
-            lines.append(
-                f"| {_label(peer)} | {_jobs(found)} | {' | '.join(cells)} | {_outcome(found)} |"
-            )
-    return lines
+@dataclass(frozen=True)
+class Column:
+    """One figure. The first column of a table decides the order of its rows."""
+
+    heading: str
+    figure: str
+    format: str = ",.0f"
+    has_spread: bool = False
 
 
-def ratios_table(peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
-    """How many times better Quorate was in the same round; below 1 the peer was better."""
-    names = [name.removesuffix(", jobs/s") for name, *_ in COLUMNS]
-    lines = [
-        f"| Quorate against | {' | '.join(names)} |",
-        "|---" * (len(COLUMNS) + 1) + "|",
-    ]
-    for peer in peers:
-        both = [each for each in rounds if peer.name in each and REFERENCE in each]
-        if both and peer.name != REFERENCE:
-            cells = [
-                _times(
-                    median(ratio(each[REFERENCE], each[peer.name], figure, more) for each in both)
-                )
-                for _, figure, _, more in COLUMNS
-            ]
-            lines.append(f"| {peer.name} | {' | '.join(cells)} |")
-    return lines
-
-
-def ratio(
-    ours: Figures, theirs: Figures, figure: Callable[[Figures], float], more_is_better: bool
-) -> float:
-    """Above 1 when Quorate's figure is the better one."""
-    better, worse = figure(ours), figure(theirs)
-    if not more_is_better:
-        better, worse = worse, better
-    return better / worse if worse else float("inf")
-
-
-def settings_list(peers: Sequence[Peer]) -> list[str]:
-    return [f"- {_label(peer)}: submits {peer.submits}; {peer.setting}." for peer in peers]
-
-
-def _label(peer: Peer) -> str:
-    stores = {"redis": "Redis", "postgres": "PostgreSQL"}.get(peer.server)
-    return f"{peer.name} {peer.version}{f' on {stores}' if stores else ''}"
-
-
-def cell(values: Sequence[float], text: str) -> str:
-    """The median; of several also half of what lies between the lowest and the highest."""
-    middle = median(values)
-    if any(map(isnan, values)):
-        return "-"
-    spread = f" ±{(max(values) - min(values)) / 2 / middle:.0%}" if len(values) > 1 else ""
-    return f"{middle:{text}}{spread}"
-
-
-def _times(value: float) -> str:
-    if isnan(value):
-        return "-"
-    return f"{value:.0f}" if value >= 20 else f"{value:.1f}" if value >= 2 else f"{value:.2f}"
-
-
-def _jobs(found: Sequence[Figures]) -> str:
-    return " to ".join(
-        f"{count:,}" for count in sorted({min(f.jobs for f in found), max(f.jobs for f in found)})
+def _cpu(unit: str, clients: str) -> tuple[Column, ...]:
+    return (
+        Column(f"CPU µs per {unit}: servers", "server_us"),
+        Column("worker", "worker_us"),
+        Column(clients, "client_us"),
     )
 
 
-def _outcome(found: Sequence[Figures]) -> str:
-    faults = [figures.faults for figures in found if figures.faults != "none"]
-    return "NO: " + "; ".join(faults) if faults else "yes"
+_JOBS = Column("jobs/s", "rate", has_spread=True)
+COLUMNS = {
+    catalogue.SINGLES: (_JOBS, *_cpu("job", "producers"), Column("memory, MiB", "memory_mib")),
+    catalogue.LATENCY: (
+        Column("p50, ms", "p50_ms", ".2f", has_spread=True),
+        Column("p99, ms", "p99_ms", ".2f", has_spread=True),
+    ),
+    catalogue.WAITING: (_JOBS, *_cpu("job", "producers")),
+    catalogue.ROUND_TRIPS: (
+        Column("round trips/s", "rate", has_spread=True),
+        *_cpu("job", "producers"),
+    ),
+    catalogue.BATCHES: (_JOBS, Column("CPU µs per job, all processes", "cpu_us", ",.1f")),
+    catalogue.DURABLE: (Column("steps/s", "rate", has_spread=True), *_cpu("step", "client")),
+}
+
+
+def values(table: str, name: str, figure: str, rounds: Sequence[Round]) -> list[float]:
+    """One figure of one peer, from every round in which the peer was measured."""
+    return [each[table, name][figure] for each in rounds if (table, name) in each]
+
+
+def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
+    """The table in Markdown, with the best row first. It is empty if nobody was measured."""
+    columns = COLUMNS[table]
+    sign = -1 if columns[0].figure == "rate" else 1
+    first = {
+        peer.name: found
+        for peer in peers
+        if table in peer.tables and (found := values(table, peer.name, columns[0].figure, rounds))
+    }
+    rows = [peer for peer in peers if table in peer.tables and peer.name in first]
+    if not rows:
+        return []
+    notes = ["keeps results"] if table == catalogue.SINGLES else []
+    headings = ["system", *(column.heading for column in columns), *notes]
+    found_lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
+    for peer in sorted(rows, key=lambda peer: sign * median(first[peer.name])):
+        cells = [f"**{peer.title}**" if peer.is_quorate else title(peer)]
+        cells += [cell(values(table, peer.name, c.figure, rounds), c) for c in columns]
+        cells += ["yes" if peer.keeps_results else "no" for _ in notes]
+        found_lines.append(f"| {' | '.join(cells)} |")
+    return found_lines
+
+
+def cell(found: Sequence[float], column: Column) -> str:
+    """The median. The spread is half of the range between the lowest and the highest value."""
+    middle = median(found)
+    text = f"{middle:{column.format}}"
+    if column.has_spread and len(found) > 1:
+        text += f" ±{(max(found) - min(found)) / 2 / middle:.0%}"
+    return text
+
+
+def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
+    """Quorate's figures as multiples of each peer's. Each ratio is taken within one round."""
+    rows = [peer for peer in peers if table in peer.tables]
+    figures = [column.figure for column in COLUMNS[table] if column.has_spread]
+    found_lines = []
+    for ours in (peer.name for peer in rows if peer.is_quorate):
+        parts = []
+        for theirs in (peer.name for peer in rows if not peer.is_quorate):
+            both = [r for r in rounds if (table, ours) in r and (table, theirs) in r]
+            if both:
+                times = [
+                    median(r[table, ours][f] / r[table, theirs][f] for r in both) for f in figures
+                ]
+                parts.append(f"{' and '.join(f'{each:.2f}' for each in times)} x {theirs}")
+        if parts:
+            found_lines.append(f"* {ours}: {', '.join(parts)}")
+    return found_lines
+
+
+def title(peer: Peer) -> str:
+    """The peer's name with its release and the release of its server."""
+    server = servers.release(peer.server)
+    if peer.server == "nats":
+        return f"{peer.title} {server}, three nodes, no fsync"
+    if peer.server == "restate":
+        return f"{peer.title} {server}"
+    if peer.server == "temporal":
+        return f"{peer.title}, development server of CLI {server}"
+    store = "PostgreSQL" if peer.server == "postgres" else "Redis"
+    release = ".".join(peer.version.split(".")[:2])
+    language = " (Node.js)" if peer.is_node else ""
+    return f"{peer.title} {release}{language} on {store} {server.partition('.')[0]}"

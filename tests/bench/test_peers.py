@@ -2,39 +2,78 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
-from dataclasses import replace
-from math import nan
 from pathlib import Path
 
 import pytest
 
-from bench.peers import catalogue, disk, install, page, servers, table
+from bench.peers import catalogue, disk, harness, install, page, servers, table
 from bench.peers.__main__ import main as peers_main
 from bench.peers.adapters import kit
-from bench.peers.catalogue import ADAPTERS, HIREDIS, PEERS, named
-from bench.peers.harness import Figures
-from bench.peers.outcome import Ledger, check, latencies_ms
+from bench.peers.catalogue import ADAPTERS, HIREDIS, PEERS, chosen
+from bench.peers.outcome import check, latencies_ms
 from bench.peers.processes import Driver, cpu_seconds, family, memory_mib
 
-OURS = Figures("quorate", 1_000, 100_000.0, 20_000.0, 30_000.0, 0.5, 4.0, 8.0, 300.0)
-THEIRS = Figures("celery", 1_000, 2_000.0, 500.0, 600.0, 20.0, 2.0, 4.0, 150.0)
-TASK = """
-import kit
-if __name__ == "__main__":
-    kit.drive(lambda texts: [kit.ran(text) for text in texts], lambda: 0, chunk=7, lanes=2)
-"""
-ASYNC_TASK = """
-import asyncio, kit
-async def submit(texts):
+SOME = chosen("quorate,celery,dramatiq", "singles,latency")
+CPU = {"server_us": 1.0, "worker_us": 2.0, "client_us": 3.0, "memory_mib": 4.0}
+# A queue that runs each job inside the call that submits it.
+INLINE = """
+import asyncio, os, kit
+def submit(name, arguments):
+    for _ in range(2 if os.environ.get("TWICE") and arguments[0] == 9 else 1):
+        result = kit.function(name)(*arguments)
+    return {} if os.environ.get("WRONG") else result
+async def submit_async(name, arguments):
+    return await kit.coroutine(name)(*arguments)
+async def same(value=0):
+    return value
+async def submit_batch(texts):
     for text in texts:
-        kit.ran(text)
-async def left():
-    return 3
-asyncio.run(kit.drive_async(submit, left, chunk=7, lanes=2))
+        kit.noop(text)
+async def run(number):
+    return sum(kit.step(number, index) for index in range(kit.STEPS))
+if kit.WORKLOAD == "batches":
+    asyncio.run(kit.submit_batches(submit_batch, same, size=7))
+elif kit.WORKLOAD == "durable":
+    asyncio.run(kit.run_functions(run))
+elif os.environ.get("ASYNC"):
+    asyncio.run(kit.produce_async(submit_async, same, same))
+else:
+    kit.produce(submit, int, lambda result: result)
 """
+
+
+class NoServer:
+    url = ""
+
+    async def start(self) -> None: ...
+    async def stop(self) -> None: ...
+
+    def pids(self) -> list[int]:
+        return []
+
+
+async def measure_inline(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, tables: tuple[str, ...], switch: str
+) -> dict[str, harness.Figures]:
+    (folder / "inline_peer.py").write_text(INLINE)
+    monkeypatch.setattr(servers, "make", lambda kind, folder: NoServer())
+    monkeypatch.setattr(harness, "PRODUCERS", 2)
+    env = {switch: "1"}
+    peer = catalogue.Peer("inline", "", "", (), "", "", tables, env=env, keeps_results=True)
+    return await harness.measure(peer, harness.Plan(seconds=0, latency_s=0.02), folder)
+
+
+def singles(**rates: float) -> table.Round:
+    return {("singles", name): CPU | {"rate": rate} for name, rate in rates.items()}
+
+
+@pytest.fixture(autouse=True)
+def _no_server_is_asked_for_its_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(servers, "release", lambda kind: "7.0")
 
 
 def test_a_run_without_faults_says_so() -> None:
@@ -61,70 +100,42 @@ def test_latency_runs_from_the_call_to_the_task() -> None:
     assert latencies_ms(sent, [(6, 2_500_000), (5, 4_000_000)]) == [3.0, 0.5]
 
 
-@pytest.mark.parametrize("column", table.COLUMNS, ids=lambda column: column[0])
-def test_a_ratio_above_one_always_means_that_quorate_was_better(column: table.Column) -> None:
-    _, figure, _, more_is_better = column
-    good = Figures("good", 1_000, 9.0, 9.0, 9.0, 1.0, 1.0, 1.0, 1.0)
-    bad = Figures("bad", 1_000, 1.0, 1.0, 1.0, 9.0, 9.0, 9.0, 9.0)
-    assert table.ratio(good, bad, figure, more_is_better) == 9
-    assert table.ratio(bad, good, figure, more_is_better) == pytest.approx(1 / 9)
-
-
 def test_a_ratio_compares_within_one_round() -> None:
-    slow = [{"quorate": OURS, "celery": THEIRS}]
-    doubled = {"quorate": replace(OURS, end_to_end=40_000.0), "celery": replace(THEIRS, p50_ms=8.0)}
-    lines = table.ratios_table(PEERS, [*slow, doubled])
-    (cells,) = [line.split(" | ") for line in lines if line.startswith("| celery")]
-    assert cells[1:6] == ["50", "60", "50", "40", "1.25"]
+    rounds = [singles(quorate=q, celery=c) for q, c in ((100, 100), (200, 50), (900, 300))]
+    assert table.ratios("singles", SOME, [*rounds, singles(quorate=1)]) == [
+        "* quorate: 3.00 x celery"
+    ]
 
 
-def test_a_fault_in_any_round_shows_in_the_table() -> None:
-    rounds = [{"celery": THEIRS}, {"celery": replace(THEIRS, faults="3 lost", jobs=900)}]
-    (line,) = [line for line in table.figures_table(PEERS, rounds) if "celery" in line]
-    assert "900 to 1,000" in line
-    assert line.endswith("| NO: 3 lost |")
+def test_a_table_shows_the_median_and_half_the_range_with_the_best_row_first() -> None:
+    rounds = [singles(celery=rate) for rate in (400, 500, 640)] + [singles(quorate=450)]
+    assert table.lines("singles", SOME, rounds)[2:] == [
+        "| Celery 5.7 on Redis 7 | 500 ±24% | 1 | 2 | 3 | 4 | yes |",
+        "| **Quorate, three nodes** | 450 | 1 | 2 | 3 | 4 | yes |",
+    ]
+    latency = {
+        ("latency", n): {"p50_ms": ms, "p99_ms": 9} for n, ms in (("celery", 2), ("quorate", 1))
+    }
+    assert "Quorate" in table.lines("latency", SOME, [latency])[2]
 
 
-def test_a_round_in_which_a_peer_failed_is_left_out() -> None:
-    lines = table.figures_table(PEERS, [{"quorate": OURS}, {}])
-    assert [line for line in lines if "celery" in line] == []
-    assert len([line for line in lines if line.startswith("| quorate")]) == 1
-
-
-def test_several_rounds_show_their_median_and_half_their_range() -> None:
-    rounds = [{"celery": replace(THEIRS, end_to_end=rate)} for rate in (400.0, 500.0, 640.0)]
-    (line,) = [line for line in table.figures_table(PEERS, rounds) if "celery" in line]
-    assert line.split(" | ")[3] == "500 ±24%"
-
-
-def test_a_run_is_written_into_the_page_and_the_readme(
+def test_a_run_replaces_only_the_tables_that_it_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is written by hand stays, and a column in which another leads has its reason."""
-    for name in ("PAGE", "README"):
-        copy = tmp_path / name
-        copy.write_text(getattr(page, name).read_text())
-        monkeypatch.setattr(page, name, copy)
-    monkeypatch.setattr(servers, "version", lambda kind: "Redis server v=7.0.15")
-    by_hand = page.PAGE.read_text().partition(page.KEPT)[2]
-    headline = page.fill([{"quorate": OURS, "celery": THEIRS}], {"awa": "no wheel"}, tmp_path)
+    before = page.PAGE.read_text()
+    for name in catalogue.TABLES:
+        before = page.replaced(before, name, [f"old {name} table"])
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+    page.PAGE.write_text(before)
+    with pytest.raises(ValueError, match="Nothing was measured"):
+        page.fill(SOME, [{}], {}, tmp_path)
+    assert page.PAGE.read_text() == before
+    page.fill(SOME, [singles(quorate=2_000, dramatiq=500)], {"awa": "no wheel"}, tmp_path)
     text = page.PAGE.read_text()
-    assert headline == "complete 20,000 jobs/s, and start a job 4.0 ms after"
-    assert headline in page.README.read_text()
-    assert "| Celery 5.7 on Redis 7 | 2,000 | 500 | 20.00 | **2.00** | **4.00** | **150** |" in text
-    assert f"Celery 5.7 on Redis 7 in p50 ms and p99 ms: {page._SHORTER}." in (
-        " ".join(text.split())
-    )
-    assert "* Not measured: awa, no wheel." in text
-    assert text.partition(page.KEPT)[2] == by_hand
-
-
-def test_a_peer_that_cannot_keep_up_has_no_latency() -> None:
-    rounds = [{"quorate": OURS, "celery": replace(THEIRS, p50_ms=nan, p99_ms=nan)}]
-    (figures,) = [line for line in table.figures_table(PEERS, rounds) if "celery" in line]
-    (ratios,) = [line for line in table.ratios_table(PEERS, rounds) if "celery" in line]
-    assert figures.split(" | ")[6:8] == ["-", "-"]
-    assert ratios.split(" | ")[5:7] == ["-", "-"]
+    assert "| Dramatiq 2.2 on Redis 7 | 500 | 1 | 2 | 3 | 4 | no |" in text
+    assert "Not measured: awa (no wheel)." in " ".join(text.split())
+    assert [name for name in catalogue.TABLES if f"old {name} table" not in text] == ["singles"]
+    assert text.partition("## Run the")[2] == before.partition("## Run the")[2]
 
 
 def test_the_file_system_is_the_innermost_mount(tmp_path: Path) -> None:
@@ -137,12 +148,20 @@ def test_the_file_system_is_the_innermost_mount(tmp_path: Path) -> None:
 
 
 def test_every_peer_has_its_adapter_and_a_pinned_version() -> None:
-    assert [peer.name for peer in PEERS if not (ADAPTERS / peer.driver[1]).is_file()] == []
+    assert [p.name for p in PEERS if not (ADAPTERS / p.client.split()[1]).is_file()] == []
     assert [peer.name for peer in PEERS if peer.packages and "==" not in peer.packages[0]] == []
-    assert named("") == list(PEERS)
-    assert [peer.name for peer in named("saq, quorate")] == ["saq", "quorate"]
+
+
+def test_peers_and_tables_can_be_chosen() -> None:
+    assert chosen() == list(PEERS)
+    assert [(peer.name, peer.tables) for peer in chosen("saq, quorate", "latency,singles")] == [
+        ("quorate", ("singles", "latency")),
+        ("saq", ("singles",)),
+    ]
     with pytest.raises(ValueError, match="unknown peers: nosuch"):
-        named("saq,nosuch")
+        chosen("saq,nosuch")
+    with pytest.raises(ValueError, match="none of the peers huey appears in the tables batches"):
+        chosen("huey", "batches")
 
 
 def test_a_peer_that_cannot_be_installed_is_left_out_and_named(
@@ -172,27 +191,46 @@ def test_a_payload_has_its_number_and_its_size() -> None:
     assert int(kit.payload(123)[: kit.NUMBER_DIGITS]) == 123
 
 
-@pytest.mark.parametrize("program", [TASK, ASYNC_TASK], ids=["blocking", "asyncio"])
-async def test_an_adapter_obeys_orders_and_writes_every_job_down(
-    program: str, tmp_path: Path
+def test_the_producers_share_jobs_whose_payloads_all_differ() -> None:
+    share = {"first": 5_000, "count": 800, "stride": 8, "rate": 0, "tasks": kit.QUICK}
+    calls = [call for offset in range(8) for call in kit.calls(share | {"offset": offset})]
+    assert sorted(call.arguments[0] for call in calls) == [*range(5_000, 5_800)]
+    assert len({call.task for call in calls}) == 5
+    assert len({json.dumps(call.arguments[1:]) for call in calls}) == 800
+    sizes = [len(json.dumps(call.arguments, separators=(",", ":"))) for call in calls]
+    assert 170 < sum(sizes) / len(sizes) < 190
+
+
+@pytest.mark.parametrize(
+    ("tables", "switch"),
+    [
+        (catalogue.ALL_SINGLES, "BLOCKING"),
+        (catalogue.ALL_SINGLES, "ASYNC"),
+        (("batches",), "ASYNC"),
+        (("durable",), "ASYNC"),
+    ],
+)
+async def test_each_table_gets_all_its_figures(
+    tables: tuple[str, ...], switch: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "adapter.py").write_text(program)
-    env = {**os.environ, "PYTHONPATH": str(ADAPTERS), "PEERS_RECORDS": str(tmp_path)}
-    driver = Driver("driver", [sys.executable, "adapter.py"], tmp_path, env)
-    ledger = Ledger(tmp_path)
-    try:
-        await driver.begin()
-        took = await driver.order("submit", first=0, count=40)
-        await driver.order("pace", first=40, count=5, rate=1_000)
-        left = (await driver.order("left"))["left"]
-    finally:
-        await driver.end()
-    assert took["began_ns"] <= took["ended_ns"]
-    assert left == (3 if "async" in program else 0)
-    assert ledger.ran_count() == 45
-    assert not check(range(45), ledger.ran())
-    assert [number for number, _ in ledger.sent()] == [*range(40, 45)]
-    assert min(latencies_ms(ledger.sent(), ledger.ran())) >= 0
+    figures = await measure_inline(tmp_path, monkeypatch, tables, switch)
+    for name in tables:
+        assert {column.figure for column in table.COLUMNS[name]} <= figures[name].keys()
+
+
+@pytest.mark.parametrize(
+    ("name", "switch", "words"),
+    [
+        ("singles", "TWICE", "1 doubled"),
+        ("singles", "WRONG", "has the wrong result"),
+        ("round-trips", "WRONG", "has the wrong result"),
+    ],
+)
+async def test_a_wrong_outcome_yields_no_figures(
+    name: str, switch: str, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises((ValueError, RuntimeError), match=words):
+        await measure_inline(tmp_path, monkeypatch, (name,), switch)
 
 
 async def test_a_client_that_ends_is_reported_with_its_log(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""APScheduler 4 on PostgreSQL: add_job from one process, a worker in another; no bulk call."""
+"""APScheduler 4 on PostgreSQL: producers add jobs, and a worker in another process runs them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from apscheduler.eventbrokers.asyncpg import AsyncpgEventBroker
 from sqlalchemy import text as sql
 from sqlalchemy.ext.asyncio import create_async_engine
 
+TASKS = {name: kit.coroutine(name) for name in kit.TASKS}
 
-async def noop(text: str) -> None:
-    kit.ran(text)
+
+async def run(name: str, *arguments: object) -> None:
+    await TASKS[name](*arguments)
 
 
 async def main() -> None:
@@ -27,11 +29,15 @@ async def main() -> None:
 
     role = SchedulerRole.worker
     async with AsyncScheduler(store, events, role=role, max_concurrent_jobs=100) as scheduler:
-        await scheduler.configure_task("noop", func=noop)
+        if kit.IS_FIRST:
+            for name in kit.TASKS:
+                await scheduler.configure_task(name, func=run, max_running_jobs=None)
         if sys.argv[1:] == ["work"]:
             await scheduler.run_until_stopped()
         else:
-            await kit.drive_async(lambda texts: scheduler.add_job("noop", args=texts), left)
+            await kit.produce_async(
+                lambda name, arguments: scheduler.add_job(name, args=(name, *arguments)), left
+            )
 
 
 if __name__ == "__main__":

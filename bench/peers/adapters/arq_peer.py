@@ -1,4 +1,4 @@
-"""arq on Redis; no bulk call, so 32 tasks enqueue. Polls every 10 ms instead of every 500."""
+"""arq on Redis. The worker polls every 10 ms instead of every 500 ms."""
 
 from __future__ import annotations
 
@@ -7,31 +7,37 @@ from typing import Any, ClassVar
 
 import kit
 import uvloop
-from arq import create_pool
+from arq import create_pool, func
 from arq.connections import RedisSettings
 from arq.constants import default_queue_name
 
-asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # of client and worker
-SETTINGS = RedisSettings.from_dsn(kit.URL or "redis://127.0.0.1")
+asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # for client and worker
+SETTINGS = RedisSettings.from_dsn(kit.URL)
 
 
-async def noop(_context: dict[str, Any], text: str) -> None:
-    kit.ran(text)
+def declare(name: str) -> Any:
+    task = kit.coroutine(name)
+
+    async def with_context(_context: dict[str, Any], *arguments: Any) -> kit.Result:
+        return await task(*arguments)
+
+    return func(with_context, name=name)
 
 
 class WorkerSettings:
-    functions: ClassVar[list[Any]] = [noop]
+    functions: ClassVar[list[Any]] = [declare(name) for name in kit.TASKS]
     redis_settings = SETTINGS
     max_jobs = 100
     poll_delay = 0.01
-    keep_result = 0
+    log_results = False
 
 
 async def main() -> None:
     pool = await create_pool(SETTINGS)
-    await kit.drive_async(
-        lambda texts: pool.enqueue_job("noop", texts[0]),
+    await kit.produce_async(
+        lambda name, arguments: pool.enqueue_job(name, *arguments),
         lambda: pool.zcard(default_queue_name),
+        lambda job: job.result(timeout=kit.RESULT_S, poll_delay=0.01),
     )
 
 

@@ -1,10 +1,10 @@
-"""Awa on PostgreSQL: enqueue_many_copy; its engine in Rust calls the task in Python."""
+"""Awa on PostgreSQL. Its engine, written in Rust, calls the Python task."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 
 import awa
 import kit
@@ -25,36 +25,49 @@ class Noop:
     text: str
 
 
+# Awa tells tasks apart by the class of their arguments.
+KINDS = {name: make_dataclass(name.title(), ["arguments"]) for name in kit.TASKS}
+
+
+def declare(client: awa.AsyncClient, name: str) -> None:
+    task = kit.coroutine(name)
+
+    @client.task(KINDS[name], queue=QUEUE)
+    async def run(job: awa.Job) -> None:
+        await task(*job.args.arguments)
+
+
 async def work(client: awa.AsyncClient) -> None:
     @client.task(Noop, queue=QUEUE)
     async def noop(job: awa.Job[Noop]) -> None:
-        kit.ran(job.args.text)
+        kit.noop(job.args.text)
 
+    for name in kit.TASKS:
+        declare(client, name)
     await client.start([(QUEUE, WORKERS)])
     await asyncio.Event().wait()
 
 
 async def drive(client: awa.AsyncClient) -> None:
-    await client.migrate()
-    await client.install_queue_storage()  # what a new database gets once its first worker starts
+    if kit.IS_FIRST:
+        await client.migrate()
+        await client.install_queue_storage()  # otherwise done by the first worker
 
-    submitted = 0
+    async def submit(name: str, arguments: kit.Arguments) -> None:
+        await client.insert(KINDS[name](list(arguments)), queue=QUEUE)
 
-    async def submit(texts: list[str]) -> None:
-        nonlocal submitted
-        submitted += len(texts)
-        if len(texts) == 1:
-            await client.insert(Noop(texts[0]), queue=QUEUE)
-        else:
-            await client.enqueue_many_copy([Noop(text) for text in texts], queue=QUEUE)
+    async def submit_batch(texts: list[str]) -> None:
+        await client.enqueue_many_copy([Noop(text) for text in texts], queue=QUEUE)
 
-    async with await AsyncConnection.connect(kit.URL, autocommit=True) as database:
-
-        async def left() -> int:
+    async def left() -> int:
+        async with await AsyncConnection.connect(kit.URL, autocommit=True) as database:
             (completed,) = await (await database.execute(COMPLETED)).fetchone()
-            return submitted - int(completed)
+        return kit.submitted - int(completed)
 
-        await kit.drive_async(submit, left, chunk=1_000, lanes=4)
+    if kit.WORKLOAD == "batches":
+        await kit.submit_batches(submit_batch, left)
+    else:
+        await kit.produce_async(submit, left)
 
 
 async def main() -> None:

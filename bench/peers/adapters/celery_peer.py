@@ -1,4 +1,4 @@
-"""Celery on Redis; no bulk call, so 16 threads apply_async. Acks early, as is its default."""
+"""Celery with Redis as broker and result backend. As by default, it acknowledges early."""
 
 from __future__ import annotations
 
@@ -6,27 +6,14 @@ import kit
 import redis
 from celery import Celery
 
-app = Celery("celery_peer", broker=kit.URL)
-app.conf.update(
-    task_ignore_result=True,
-    broker_pool_limit=16,
-    broker_connection_retry_on_startup=True,
-    worker_prefetch_multiplier=100,
-)
-
-
-@app.task(name="noop")
-def noop(text: str) -> None:
-    kit.ran(text)
-
-
-def main() -> None:
-    server = redis.Redis.from_url(kit.URL)
-    kit.drive(
-        lambda texts: noop.delay(texts[0]),
-        lambda: server.llen("celery") + server.hlen("unacked"),
-    )
-
+app = Celery("celery_peer", broker=kit.URL, backend=kit.URL)
+app.conf.update(broker_connection_retry_on_startup=True, worker_prefetch_multiplier=100)
+TASKS = {name: app.task(name=name)(kit.function(name)) for name in kit.TASKS}
 
 if __name__ == "__main__":
-    main()
+    server = redis.Redis.from_url(kit.URL)
+    kit.produce(
+        lambda name, arguments: TASKS[name].delay(*arguments),
+        lambda: server.llen("celery") + server.hlen("unacked"),
+        lambda handle: handle.get(timeout=kit.RESULT_S),
+    )

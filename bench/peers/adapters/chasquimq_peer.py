@@ -1,4 +1,4 @@
-"""ChasquiMQ on Redis 8: add_bulk; its engine in Rust calls the task in Python."""
+"""ChasquiMQ on Redis 8. Its engine, written in Rust, calls the Python task."""
 
 from __future__ import annotations
 
@@ -13,26 +13,30 @@ from redis.asyncio import Redis
 asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # of client and worker
 QUEUE = "peers"
 STREAM = f"{{chasqui:{QUEUE}}}:stream"  # a job is deleted when it is acknowledged
+TASKS = {name: kit.coroutine(name) for name in kit.TASKS}
 
 
-async def noop(job: Job) -> None:
-    kit.ran(job.data)
+async def run(job: Job) -> None:
+    if job.name == "noop":
+        kit.noop(job.data)
+    else:
+        await TASKS[job.name](*job.data)
 
 
 async def drive() -> None:
     async with Queue(QUEUE, redis_url=kit.URL) as queue, Redis.from_url(kit.URL) as server:
 
-        async def submit(texts: list[str]) -> None:
-            if len(texts) == 1:
-                await queue.add("noop", texts[0])
-            else:
-                await queue.add_bulk([{"name": "noop", "data": text} for text in texts])
+        async def submit_batch(texts: list[str]) -> None:
+            await queue.add_bulk([{"name": "noop", "data": text} for text in texts])
 
-        await kit.drive_async(submit, lambda: server.xlen(STREAM), chunk=1_000, lanes=4)
+        if kit.WORKLOAD == "batches":
+            await kit.submit_batches(submit_batch, lambda: server.xlen(STREAM))
+        else:
+            await kit.produce_async(queue.add, lambda: server.xlen(STREAM))
 
 
 async def main() -> None:
-    await (Worker(QUEUE, noop, redis_url=kit.URL).run() if sys.argv[1:] == ["work"] else drive())
+    await (Worker(QUEUE, run, redis_url=kit.URL).run() if sys.argv[1:] == ["work"] else drive())
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-// graphile-worker on PostgreSQL: addJobs in batches of 1,000; local queue and batched completion.
+// graphile-worker on PostgreSQL, with a local queue and batched completions. It keeps no results.
 
 import { createRequire } from "node:module";
-import { drive, ran, url } from "./kit.mjs";
+import { TASKS, isBatches, isFirst, noop, produce, submitBatches, task, url } from "./kit.mjs";
 
 const require = createRequire(process.env.PEERS_MODULES + "/");
 const { Logger, makeWorkerUtils, run } = require("graphile-worker");
@@ -9,12 +9,13 @@ const { Logger, makeWorkerUtils, run } = require("graphile-worker");
 const logger = new Logger(() => () => {});
 
 if (process.argv[2] === "work") {
+  const tasks = TASKS.map((name) => [name, async ({ args }) => void (await task(name, args))]);
   await run({
     connectionString: url,
     logger,
     concurrency: 24,
     maxPoolSize: 25,
-    taskList: { noop: async ({ text }) => ran(text) },
+    taskList: { noop: async ({ text }) => noop(text), ...Object.fromEntries(tasks) },
     preset: {
       worker: {
         localQueue: { size: 500 },
@@ -25,15 +26,16 @@ if (process.argv[2] === "work") {
   });
 } else {
   const utils = await makeWorkerUtils({ connectionString: url, logger });
-  await utils.migrate();
-  const submit = (texts) =>
-    texts.length === 1
-      ? utils.addJob("noop", { text: texts[0] })
-      : utils.addJobs(texts.map((text) => ({ identifier: "noop", payload: { text } })));
+  if (isFirst) await utils.migrate();
   const left = () =>
     utils.withPgClient(async (client) => {
       const sql = "SELECT count(*)::int AS jobs FROM graphile_worker._private_jobs";
       return (await client.query(sql)).rows[0].jobs;
     });
-  await drive(submit, left, { chunk: 1000, lanes: 4 });
+  if (isBatches) {
+    const submit = (texts) => utils.addJobs(texts.map((text) => ({ identifier: "noop", payload: { text } })));
+    await submitBatches(submit, left);
+  } else {
+    await produce((name, args) => utils.addJob(name, { args }), left);
+  }
 }

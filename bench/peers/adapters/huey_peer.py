@@ -1,24 +1,21 @@
-"""Huey on Redis; no bulk call, so 16 threads enqueue. Takes a job off the queue before it runs."""
+"""Huey on Redis. It takes a job off the queue before it runs the job."""
 
 from __future__ import annotations
 
 import kit
 from huey import RedisHuey
 
-huey = RedisHuey("peers", url=kit.URL or "redis://127.0.0.1", results=False)
-
-
-@huey.task()
-def noop(text: str) -> None:
-    kit.ran(text)
-
-
-def main() -> None:
-    kit.drive(lambda texts: noop(texts[0]), huey.pending_count)
-
+huey = RedisHuey("peers", url=kit.URL)
+# Notifications make `result()` prompt but cost a write per job, so only round trips use them.
+notifying = RedisHuey("peers", url=kit.URL, notify_result=True)
+TASKS = {
+    name: (notifying if name == kit.ROUND_TRIP else huey).task()(kit.function(name))
+    for name in kit.TASKS
+}
 
 if __name__ == "__main__":
-    # A message names the task's module, which must be the same in both processes.
-    from huey_peer import main as main_by_name
-
-    main_by_name()
+    kit.produce(
+        lambda name, arguments: TASKS[name](*arguments),
+        huey.pending_count,
+        lambda handle: handle.get(blocking=True, timeout=kit.RESULT_S),
+    )

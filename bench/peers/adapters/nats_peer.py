@@ -1,8 +1,9 @@
-"""NATS JetStream: a work queue in three copies; publish_async awaited in batches of 1,000."""
+"""NATS JetStream: a work queue with three replicas. The subject names the task."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 
 import kit
@@ -14,10 +15,11 @@ from nats.js.api import ConsumerConfig, RetentionPolicy, StreamConfig
 from nats.js.errors import ServiceUnavailableError
 
 asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # of client and worker
-STREAM, SUBJECT, GROUP = "peers", "peers.noop", "workers"
+STREAM, SUBJECT, GROUP = "peers", "peers.*", "workers"
 COPIES = 3
 PENDING_MAX = 4_000  # as many as the client submits at once
 START_S = 30
+TASKS = {f"peers.{name}": kit.coroutine(name) for name in kit.TASKS}
 
 
 async def create(stream: JetStreamContext) -> None:
@@ -36,32 +38,39 @@ async def create(stream: JetStreamContext) -> None:
 
 
 async def work(stream: JetStreamContext) -> None:
-    async def noop(message: Msg) -> None:
-        kit.ran(message.data.decode())
+    async def run(message: Msg) -> None:
+        if message.subject in TASKS:
+            await TASKS[message.subject](*json.loads(message.data))
+        else:
+            kit.noop(message.data.decode())
         await message.ack()
 
     limits = ConsumerConfig(max_ack_pending=PENDING_MAX)
     await stream.subscribe(
-        SUBJECT, queue=GROUP, durable=GROUP, stream=STREAM, cb=noop, manual_ack=True, config=limits
+        SUBJECT, queue=GROUP, durable=GROUP, stream=STREAM, cb=run, manual_ack=True, config=limits
     )
     await asyncio.Event().wait()
 
 
 async def drive(stream: JetStreamContext) -> None:
-    await create(stream)
+    if kit.IS_FIRST:
+        await create(stream)
 
-    async def submit(texts: list[str]) -> None:
-        if len(texts) == 1:
-            await stream.publish(SUBJECT, texts[0].encode())
-        else:
-            sent = [await stream.publish_async(SUBJECT, text.encode()) for text in texts]
-            await asyncio.gather(*sent)
+    async def submit(name: str, arguments: kit.Arguments) -> None:
+        await stream.publish(f"peers.{name}", json.dumps(arguments).encode())
+
+    async def submit_batch(texts: list[str]) -> None:
+        sent = [await stream.publish_async("peers.noop", text.encode()) for text in texts]
+        await asyncio.gather(*sent)
 
     async def left() -> int:
         """A work queue keeps a message until it is acknowledged."""
         return (await stream.stream_info(STREAM)).state.messages
 
-    await kit.drive_async(submit, left, chunk=1_000, lanes=4)
+    if kit.WORKLOAD == "batches":
+        await kit.submit_batches(submit_batch, left)
+    else:
+        await kit.produce_async(submit, left)
 
 
 async def main() -> None:

@@ -1,34 +1,66 @@
-"""Quorate through its own SDK: submit_many in batches of 1,000, stream worker."""
+"""Quorate through its SDK, for all three workloads."""
 
 from __future__ import annotations
+
+import os
 
 import kit
 import uvloop
 
-from quorate import Scheduler
+from quorate import Context, Scheduler, SyncClient
 
 app = Scheduler(kit.URL)
+make = kit.coroutine if os.environ.get("PEERS_ASYNC") else kit.function
+TASKS = {name: app.task()(make(name)) for name in kit.TASKS}
 
 
 @app.task()
 async def noop(text: str) -> None:
-    kit.ran(text)
+    kit.noop(text)
 
 
-async def main() -> None:
-    async def submit(texts: list[str]) -> None:
-        if len(texts) == 1:
-            await app.client.submit("noop", texts[0])
-        else:
-            await noop.submit_many(texts)
+async def step(number: int, index: int) -> int:
+    return kit.step(number, index)
 
-    async def left() -> int:
-        queue = await app.client.queues.get("default")
-        return queue.scheduled + queue.ready + queue.retrying + queue.running
 
-    await kit.drive_async(submit, left, chunk=1_000, lanes=4)
+@app.task()
+async def ten_steps(number: int, ctx: Context) -> int:
+    return sum([await ctx.run(index, step, number, index) for index in range(kit.STEPS)])
+
+
+async def left() -> int:
+    queue = await app.client.queues.get("default")
+    return queue.scheduled + queue.ready + queue.retrying + queue.running
+
+
+async def run_function(number: int) -> int:
+    return await (await ten_steps.submit(number)).result(timeout=kit.RESULT_S)
+
+
+async def drive() -> None:
+    if kit.WORKLOAD == "batches":
+        await kit.submit_batches(noop.submit_many, left)
+    else:
+        await kit.run_functions(run_function)
     await app.close()
 
 
+def produce() -> None:
+    with SyncClient(kit.URL) as client:
+
+        def unfinished() -> int:
+            queue = client.queues.get("default")
+            return queue.scheduled + queue.ready + queue.retrying + queue.running
+
+        kit.produce(
+            lambda name, arguments: TASKS[name].submit_sync(*arguments),
+            unfinished,
+            lambda handle: handle.result(timeout=kit.RESULT_S),
+        )
+
+
 if __name__ == "__main__":
-    uvloop.run(main())  # as the worker does by itself, and the clients of other peers do
+    if kit.WORKLOAD == "singles":
+        produce()
+    else:
+        uvloop.run(drive())

@@ -1,4 +1,4 @@
-"""SAQ on Redis; no bulk call, so 32 tasks enqueue."""
+"""SAQ on Redis."""
 
 from __future__ import annotations
 
@@ -8,24 +8,36 @@ from typing import Any
 import kit
 import uvloop
 from redis.asyncio import Redis
+from saq import Job
 from saq.queue.redis import RedisQueue
 
-asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # of client and worker
-queue = RedisQueue(Redis.from_url(kit.URL or "redis://127.0.0.1"), max_concurrent_ops=32)
+asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # for client and worker
+queue = RedisQueue(Redis.from_url(kit.URL), max_concurrent_ops=32)
 
 
-async def noop(_context: dict[str, Any], *, text: str) -> None:
-    kit.ran(text)
+def declare(name: str) -> tuple[str, Any]:
+    task = kit.coroutine(name)
+
+    async def with_context(_context: dict[str, Any], *, arguments: kit.Arguments) -> kit.Result:
+        return await task(*arguments)
+
+    return name, with_context
 
 
-settings = {"queue": queue, "functions": [noop], "concurrency": 100}
+settings = {"queue": queue, "functions": [*map(declare, kit.TASKS)], "concurrency": 100}
+
+
+async def result(job: Job) -> object:
+    await job.refresh(kit.RESULT_S)
+    return job.result
 
 
 async def main() -> None:
     await queue.connect()
-    await kit.drive_async(
-        lambda texts: queue.enqueue("noop", text=texts[0], ttl=-1),
+    await kit.produce_async(
+        lambda name, arguments: queue.enqueue(name, arguments=arguments),
         lambda: queue.count("incomplete"),
+        result,
     )
 
 
