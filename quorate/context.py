@@ -81,6 +81,7 @@ class Context(Calls):
         "_work_done",
         "attempt",
         "failures",
+        "has_sent",
         "in_process",
         "is_cleaning_up",
         "job_number",
@@ -125,6 +126,7 @@ class Context(Calls):
         self.stop_reason: StopReason | None = None
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
+        self.has_sent = False  # Whether `sending` can have anything.
         self._left = checkpoint
         self._work_done: WorkDone | None = None
         self._function: Function | None = None
@@ -359,6 +361,7 @@ class Context(Calls):
         """A piece as it is sent. Outside of a worker nobody reads it."""
         from .durable.sending import DONE
 
+        self.has_sent = True
         send = getattr(self._port, "send_piece", None)
         return DONE if send is None else send(self, step, text)
 

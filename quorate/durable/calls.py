@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from functools import partial
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from weakref import WeakKeyDictionary
 
@@ -60,7 +60,8 @@ class Calls:
         """Calls the function once, whatever becomes of attempts: what it returns is on a majority
         of disks before the next line runs, and later attempts get it from there. A plain function
         runs in a thread."""
-        return await self.function().run(name, *_step(function, args, kwargs))
+        call, returns = _step(function, args, kwargs)
+        return await self.function().run(name, call, returns)
 
     def with_options(
         self, *, max_retries: int | None = None, timeout: Duration | None = None
@@ -311,7 +312,7 @@ def _step(
         _refuse_value(function)
     is_async, returns = _kind_of(function)
     if is_async:
-        return partial(function, *args, **kwargs), returns
+        return partial(function, *args, **kwargs) if args or kwargs else function, returns
     return partial(_call_plain, function, *args, **kwargs), returns
 
 
@@ -336,6 +337,11 @@ def _kind_of(function: Callable[..., Any]) -> tuple[bool, Any]:
     is_plain = type(function) is FunctionType
     if is_plain and (known := _KINDS.get(function)) is not None:
         return known
+    if is_plain and not function.__dict__:  # Lambdas and nested functions are new in each call.
+        found = _KINDS[function] = inspect.iscoroutinefunction(function), _annotated(function)
+        return found
+    if type(function) is MethodType and type(function.__func__) is FunctionType:
+        return _kind_of(function.__func__)
     is_async = inspect.iscoroutinefunction(function)
     is_async = is_async or inspect.iscoroutinefunction(_method_of(function))
     told = getattr(function, "func", getattr(function, "function", function))  # partial, Task
@@ -359,10 +365,12 @@ def _method_of(function: object) -> Any:
 
 
 def _annotated(function: Callable[..., Any]) -> Any:
-    from ..payloads import is_readable
-
     try:
+        if type(function) is FunctionType and "return" not in function.__annotations__:
+            return Any
         returns = typing.get_type_hints(function).get("return", Any)
     except (NameError, TypeError, AttributeError):
         return Any
+    from ..payloads import is_readable
+
     return returns if is_readable(returns) else Any

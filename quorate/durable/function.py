@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context as Variables
-from contextvars import ContextVar
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -32,15 +31,15 @@ from .past import OLDER_MESSAGE, SLEPT, Past
 from .plain import STOP_SECONDS, waiting_call
 from .recall import TURNS, TURNS_MAX, Recall, turns
 from .results import StepRefused, decoder_of, read_as, text_of
-from .step_threads import INSIST_SECONDS, THREADS, StepThreads
+from .step_threads import INSIST_SECONDS, STEP, StepThreads
 from .store import ASKS, LOST, Said, Store, held
+from .timers import Timer
 from .tries import NO_OPTIONS, Options, Tries
 from .waits import Waits
 
 if TYPE_CHECKING:
     from ..context import Context
 
-STEP: ContextVar[bytes | None] = ContextVar("quorate_step", default=None)  # that runs here
 # There is no room now for what was saved, or called.
 FULL = ("steps_full", "queue_full", "memory_full", "too_busy", "quota_exceeded", "overloaded")
 FULL_PAUSE_SECONDS = 5.0
@@ -78,8 +77,6 @@ class Function:
         self._live = Recall({})  # what ends now, beside others
         self._knows_past = False
         self._saving: dict[bytes, asyncio.Future[None]] = {}  # ends, until the store has answered
-        self._looking = asyncio.Lock()
-        self._asking_for_room = asyncio.Lock()
         self._room_asked_at = -math.inf
         self._last_wait = context.attempt * NUMBERS
         self.calls = 0  # that have begun
@@ -88,9 +85,9 @@ class Function:
         self._undecided: list[Decision] = []  # Made, but not saved yet.
         self._deciding: asyncio.Task[None] | None = None  # Saves them.
         # By its key, each timer of a task that awaits open calls, with those calls.
-        self._timed: dict[object, tuple[timers.Timer, dict[_Call, None]]] = {}
+        self._timed: dict[object, tuple[Timer, dict[_Call, None]]] = {}
         self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
-        self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
+        self._watched_main: Any = None  # The main task, once it has made a call.
         self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
@@ -110,7 +107,7 @@ class Function:
         # For each receive that has rejected a message: the wait at which it goes on if it is
         # cancelled and called again.
         self.next_receives: dict[bytes, Name] = {}
-        self._counts = Counter[bytes]()  # of `now`, `uuid` and `random` without a name
+        self._counts: dict[bytes, int] = {}  # of `now`, `uuid` and `random` without a name
         self._patches: dict[bytes, bool] = {}
         self._failed: list[BaseException] = []  # raised for good by steps
         self._is_new = False  # it has begun what no earlier attempt had saved
@@ -120,6 +117,14 @@ class Function:
         store.listen(self._listen)
 
     # -- what is there ---------------------------------------------------------------------------
+
+    @cached_property
+    def _looking(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @cached_property
+    def _asking_for_room(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     async def look(self) -> None:
         """Something may have ended that was waited for."""
@@ -185,14 +190,58 @@ class Function:
     # -- calls -----------------------------------------------------------------------------------
 
     def _begin(self, name: Name, kind: str) -> _Call:
-        """The scope of a call whose name is not in use. Its body begins with `_enter`."""
+        """Opens a call whose name is not in use. The caller must close it, usually by `async with`,
+        and begins with `_enter`."""
         key = names.key_of(name)
         if key in self.used and not self._is_refused:
             raise StepNameError(
                 f"two steps are named {names.shown(key)!r}: a result is found by its name, so name "
                 'in it what the step is about, as in ("mail", address)'
             )
-        return _Call(self, key, kind)
+        call = _Call(self, key, kind, kind != "step")
+        self.used.add(key)
+        self.calls += 1
+        self._open[call] = None
+        return call
+
+    def _is_straight(self, step: _Call) -> bool:
+        """The fast path of a step in straight-line code: the main task makes it, nothing else is
+        open, and nothing is left of a replay, a race or a cancellation. Then `_enter`, `_take` and
+        `_go_on` would only note the task, which this method does instead.
+
+        Invariant: whatever makes one of those three act is tested here."""
+        past, task = self._past, self._watched_main
+        if (
+            not self._is_new
+            or task is None
+            or task is not asyncio.current_task()
+            or len(self._open) > 1
+            or past.saved
+            or past.cancellation
+            or (past.decisions and past.decisions.get(step.key))
+            or self._recall.is_giving
+            or self._lingering
+            or self._timed
+            or self._sleeps
+            or self._undecided
+            or self._deciding
+            or self._abandoned
+            or self._is_finishing
+            or self.waits.has_left
+            or self._context.cancelled
+            or timers.may_be_awaited(task)
+            or isinstance(sys.exception(), GeneratorExit)
+        ):
+            return False
+        if not self.store.is_alone:
+            # The two frames below this one are those of `run` and of its caller in this package.
+            exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), task.get_coro().cr_frame)
+            if exists:
+                self._has_clean_up = True
+            if self._has_clean_up and not past.has_clean_up:
+                return False
+        step.runner = step.task = task
+        return True
 
     async def _enter(self, call: _Call) -> None:
         """Repeats what earlier attempts have decided about this call."""
@@ -380,7 +429,8 @@ class Function:
         A decision names a timer by its position in the call's list, so none is ever removed."""
         assert call.task is not None
         awaiters = timers.with_awaiters(call.task)[1:]
-        call.awaiters.update(awaiters)
+        if awaiters:
+            call.awaiters = call.awaiters.union(awaiters)
         if self._context.main_task in (call.task, *awaiters):
             self._detached.pop(call, None)
         else:
@@ -389,7 +439,7 @@ class Function:
             calls = self._timed.setdefault(timer.key, (timer, {}))[1]
             if call not in calls:
                 calls[call] = None
-                call.timers.append(timer)
+                call.timers += (timer,)
         return awaiters
 
     def _forget_timers(self, call: _Call) -> None:
@@ -751,11 +801,11 @@ class Function:
 
     def step_key(self) -> str:
         """See `Context.step_key`. Ids of jobs return after a restore, times do not."""
-        key = STEP.get()
-        if key is None:
+        step = STEP.get()
+        if step is None:
             raise LookupError("no step runs here: a key belongs to what ctx.run calls")
         job = f"{self._context.job_id} {self._past.created_at} {self._past.restarts} "
-        told = job.encode() + self._past.first_name(key)
+        told = job.encode() + self._past.first_name(step.key)
         return blake2b(told, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
@@ -778,23 +828,24 @@ class Function:
         """Raises StepRefused for what is never taken; waits while there is no room. Without
         `is_result`, no code waits for what is saved."""
         while True:
-            if self._is_lost:
+            if self.waits.has_left or self._context.stop_reason == "lost":
                 await self._refuse()
             is_end = is_result and said.kind in ENDS
             has_company = is_end and len(self._open) > 1
             try:
                 answer = await (self._save(said) if has_company else self.store.say(said))
-                if answer.code in ("", "news"):
-                    if answer.number:
-                        self._past.room_pause_seconds = answer.room_pause_seconds
-                    has_missed = self._past.was_saved(answer.number)
-                    if answer.number and is_end:
+                if not answer.code or answer.code == "news":
+                    if not (number := answer.number):
+                        return answer
+                    self._past.room_pause_seconds = answer.room_pause_seconds
+                    has_missed = self._past.was_saved(number)
+                    if is_end:
                         if has_missed and (has_company or self._has_clean_up):
-                            with self._live.keeping(answer.number):  # others end meanwhile
+                            with self._live.keeping(number):  # others end meanwhile
                                 await self.look()
-                        if self._has_company:
-                            await self._live.turn(answer.number)
-                        self._received = max(self._received, answer.number)
+                        if len(self._open) > 1 or self._live.is_giving:  # `_has_company`
+                            await self._live.turn(number)
+                        self._received = max(self._received, number)
                     return answer
             except asyncio.CancelledError:
                 self._unanswered.add(said.name)  # It reaches the store all the same.
@@ -838,15 +889,24 @@ class Function:
 
     async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
         """What `call` returns, once, whatever becomes of attempts."""
-        if STEP.get() is not None:
-            if (threads := THREADS.get()) is not None:
-                threads.has_nested_steps = True
+        if (around := STEP.get()) is not None:
+            around.has_nested_steps = True
             return await call()  # it is a part of the step around it
-        async with self._begin(name, "step") as step:
+        step = self._begin(name, "step")
+        if self._is_straight(step):
+            try:  # This is `async with step`, without its two coroutines.
+                value = await self._try(step, call, decoder_of(returns), options, None)
+            except BaseException as error:
+                await step.__aexit__(type(error))
+                raise
+            step.close(None)
+            return value
+        async with step:
             await self._enter(step)
             decode = decoder_of(returns)
             found = self._take(step)
             if found is None or found.status == "retrying":
+                await self._go_on(step)
                 return await self._try(step, call, decode, options, found)
             await self._replay(step, found.number)
             if found.status == "failed":
@@ -861,23 +921,21 @@ class Function:
         options: Options,
         found: StepView | None,
     ) -> Any:
-        key = step.key
-        await self._go_on(step)
-        began = self.known
+        key, past, task = step.key, self._past, step.runner
+        assert task is not None
+        began = past.seen + past.own
         tries = Tries(self._context, key, options)
-        for earlier in self._past.earlier_names(key):  # Readers know its pieces by these names.
-            sending.void(self._context, earlier)
-        if found is not None:  # it has failed so far
-            tries.go_on_after(found.result)
-            await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
+        if found is not None or key in past.first_names:
+            await self._take_up(step, tries, found)
         while True:
-            if self._past.room_pause_seconds or self.known >= STEPS_MAX or not self.store.is_held():
+            is_short = past.room_pause_seconds or past.seen + past.own >= STEPS_MAX
+            if is_short or not self.store.is_held():
                 await self._await_permission(step)
-            threads, text = StepThreads(), None
-            token, threads_token = STEP.set(key), THREADS.set(threads)
+            threads, text = StepThreads(key), None
+            token = STEP.set(threads)
             try:
                 try:
-                    value = await tries.begin(call)
+                    value = await tries.begin(call, task)
                 except Exception as error:
                     said = tries.failed(error, began)
                     if said is None:
@@ -893,12 +951,12 @@ class Function:
                     await self._pause(step, self.store.time() + answer.seconds)
                     continue
                 finally:
-                    THREADS.reset(threads_token)
                     STEP.reset(token)
                 text = text_of(value, key)
-                if (pieces := self._context.sending) is not None:
+                if self._context.has_sent and (pieces := self._context.sending) is not None:
                     await pieces.taken()  # attempts that find it saved send nothing
-                self._unanswered.discard(key)
+                if self._unanswered:
+                    self._unanswered.discard(key)
                 await self.say(Said("completed", key, Raw(text), began, tries.seconds))
             except asyncio.CancelledError:
                 if text is not None and key in self._unanswered:
@@ -908,6 +966,14 @@ class Function:
                     self._linger(key, self._save_late(key, threads, tries, began, text))
                 raise
             return read_as(decode, text, key)
+
+    async def _take_up(self, step: _Call, tries: Tries, found: StepView | None) -> None:
+        """Earlier attempts may have tried this step, perhaps under another name."""
+        for earlier in self._past.earlier_names(step.key):  # Its pieces have these names.
+            sending.void(self._context, earlier)
+        if found is not None:  # it has failed so far
+            tries.go_on_after(found.result)
+            await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
 
     async def _await_permission(self, step: _Call) -> None:
         """Returns when the job is certainly here, and the result of a try could be saved."""
@@ -946,7 +1012,7 @@ class Function:
         if STEP.get() is not None:
             return kind
         counted = names.key_of(kind)
-        self._counts[counted] += 1
+        self._counts[counted] = self._counts.get(counted, 0) + 1
         return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
 
     def has_saved(self, name: Name) -> bool:
@@ -1178,28 +1244,24 @@ class _NotStuck(Exception):
     """Something may still cancel a call that waits for its recorded cut-off."""
 
 
-class _Call:
+class _Call(msgspec.Struct, eq=False):
     """Around a call of the context. The name of a cancelled call can be used again."""
 
-    __slots__ = (
-        "_ended", "_function", "_is_cancelled", "awaiters", "is_clean_up", "is_cut_off_again",
-        "is_idle", "key", "kind", "result", "returned", "runner", "task", "timers", "wait",
-    )  # fmt: skip
-
-    def __init__(self, function: Function, key: bytes, kind: str) -> None:
-        self._function, self.key, self.kind = function, key, kind
-        self._ended: asyncio.Future[None] | None = None
-        self._is_cancelled = False
-        self.runner: asyncio.Task[Any] | None = None
-        self.task: asyncio.Task[Any] | None = None  # The same, unless it only serves a thread.
-        self.awaiters: set[asyncio.Task[Any]] = set()  # The tasks that have waited for it.
-        self.timers: list[timers.Timer] = []  # The timers under which they wait.
-        self.is_idle = kind != "step"  # No step runs, so nothing is lost if it is cancelled.
-        self.is_clean_up = False  # It is made in a `finally` block or the like.
-        self.is_cut_off_again = False  # Its cancellation is recorded already.
-        self.result: StepView | None = None  # Saved, but not received by the code yet.
-        self.returned = 0  # The number of the result that it has returned.
-        self.wait = 0  # The number of the wait that is open for it at the cluster.
+    _function: Function
+    key: bytes
+    kind: str
+    is_idle: bool  # No step runs, so nothing is lost if it is cancelled.
+    runner: asyncio.Task[Any] | None = None
+    task: asyncio.Task[Any] | None = None  # The same, unless it only serves a thread.
+    awaiters: frozenset[asyncio.Task[Any]] = frozenset()  # The tasks that have waited for it.
+    timers: tuple[Timer, ...] = ()  # The timers under which they wait.
+    is_clean_up: bool = False  # It is made in a `finally` block or the like.
+    is_cut_off_again: bool = False  # Its cancellation is recorded already.
+    result: StepView | None = None  # Saved, but not received by the code yet.
+    returned: int = 0  # The number of the result that it has returned.
+    wait: int = 0  # The number of the wait that is open for it at the cluster.
+    _ended: asyncio.Future[None] | None = None
+    _is_cancelled: bool = False
 
     def ended(self) -> asyncio.Future[None]:
         if self._ended is None:
@@ -1211,14 +1273,8 @@ class _Call:
             self._is_cancelled = True
             self.runner.cancel()
 
-    async def __aenter__(self) -> _Call:
-        function = self._function
-        function.used.add(self.key)
-        function.calls += 1
-        function._open[self] = None
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def close(self, kind: type[BaseException] | None) -> None:
+        """`kind` is the type of the exception that has ended the call."""
         function = self._function
         del function._open[self]
         if function._sleeps:
@@ -1231,11 +1287,14 @@ class _Call:
             self._ended.set_result(None)
         if self.timers:
             function._close_timers(self, has_returned=kind is None or issubclass(kind, Exception))
-        if (
-            kind is not None
-            and issubclass(kind, asyncio.CancelledError)
-            and function._cut_off(self)
-        ):
+
+    async def __aenter__(self) -> _Call:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.close(kind)
+        is_cancelled = kind is not None and issubclass(kind, asyncio.CancelledError)
+        if is_cancelled and self._function._cut_off(self):
             await asyncio.sleep(0)  # The timers of a task are visible while it is suspended.
 
 

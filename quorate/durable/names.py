@@ -49,9 +49,14 @@ def key_of(name: Name) -> bytes:
 
 
 def _is_name(name: object) -> bool:
-    if isinstance(name, tuple):
-        return bool(name) and all(map(_is_name, name))
-    return (isinstance(name, str) and name != "") or type(name) is int
+    if isinstance(name, str):
+        return name != ""
+    if not isinstance(name, tuple):
+        return type(name) is int
+    for part in name:
+        if type(part) is not int and not _is_name(part):
+            return False
+    return bool(name)
 
 
 def shown(key: bytes) -> str:

@@ -8,6 +8,7 @@ from bisect import bisect_right
 from collections import deque
 from contextvars import Context as Variables
 from datetime import datetime
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -38,13 +39,12 @@ class Past:
         self.cancellation = 0  # The number of the record that says that the job is cancelled.
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
-        self._first_names: dict[bytes, bytes] = {}  # the reverse
+        self.first_names: dict[bytes, bytes] = {}  # the reverse
         self._times: list[datetime] = []  # when things had ended, but for sleeps
         self._numbers: list[int] = []  # of these things
         self._read_at = 0.0
         self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
         self._reading: asyncio.Task[None] | None = None
-        self._looking = asyncio.Lock()
         self.seen = 0  # the number of the last end that was read from the store
         self.own = 0  # and so many more that this attempt has saved since
         self.told = 0  # so many waits were ended by others, as far as is known here
@@ -54,12 +54,18 @@ class Past:
         self.has_stopping_calls = False  # At the last `look`, a cancelled call was still running.
         self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
+    @cached_property
+    def _looking(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
     async def ready(self) -> None:
         """Returns once it is read."""
         if self._reading is None:
             self._reading = asyncio.create_task(self._read(), context=Variables())
         if not self._reading.done():
-            await asyncio.wait((self._reading,))
+            read = asyncio.get_running_loop().create_future()  # `asyncio.wait` costs far more.
+            self._reading.add_done_callback(lambda _: read.done() or read.set_result(None))
+            await read
         self._reading.result()
 
     async def _read(self) -> None:
@@ -152,7 +158,7 @@ class Past:
     def rename(self, old: Name, new: Name) -> None:
         """What was saved under the old name is found under the new one."""
         before, now = names.key_of(old), names.key_of(new)
-        self._renamed[before], self._first_names[now] = now, before
+        self._renamed[before], self.first_names[now] = now, before
         if before in self.saved and now not in self.saved:
             self.saved[now] = self.saved.pop(before)
         if before in self.opened and now not in self.opened:
@@ -166,16 +172,14 @@ class Past:
 
     def earlier_names(self, key: bytes) -> list[bytes]:
         """The names that `ctx.renamed` has given for this step, the latest first."""
-        if key not in self._first_names:
-            return []
         names = [key]
-        while (before := self._first_names.get(names[-1], key)) not in names:
+        while (before := self.first_names.get(names[-1], key)) not in names:
             names.append(before)
         return names[1:]
 
     def first_name(self, key: bytes) -> bytes:
         """The one that earlier releases of the code have used."""
-        return self._first_names.get(key, key)
+        return self.first_names.get(key, key)
 
 
 def _is_open(item: StepView) -> bool:

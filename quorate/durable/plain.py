@@ -65,7 +65,10 @@ def _either(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., An
     @wraps(method)
     def call(owner: Any, /, *args: Any, **kwargs: Any) -> Any:
         if asyncio._get_running_loop() is not None and not _CALLED.get():
-            made = _made(method, owner, *args, **kwargs)
+            try:
+                made = method(owner, *args, **kwargs)
+            except TypeError as error:
+                raise _wrong_call(error) from None
             context = getattr(owner, "_calls", owner)
             if context.unawaited is None:
                 context.unawaited = Unawaited()
@@ -80,13 +83,17 @@ def _either(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., An
 def _made(
     method: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any, **kwargs: Any
 ) -> Coroutine[Any, Any, Any]:
-    """Nothing of it has run yet, so a TypeError is about the arguments. Users know no `Calls`."""
     try:
         return method(*args, **kwargs)
     except TypeError as error:
-        told = f"ctx.{str(error).partition('.')[2]}"
-        cure = ': say how long to wait, as in timeout="2d"' if "'timeout'" in told else ""
-        raise WrongCall(told + cure) from None
+        raise _wrong_call(error) from None
+
+
+def _wrong_call(error: TypeError) -> WrongCall:
+    """Nothing of the call has run yet, so the error is about arguments. Users know no `Calls`."""
+    told = f"ctx.{str(error).partition('.')[2]}"
+    cure = ': say how long to wait, as in timeout="2d"' if "'timeout'" in told else ""
+    return WrongCall(told + cure)
 
 
 class ThreadWait:

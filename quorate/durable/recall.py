@@ -33,11 +33,7 @@ class Recall:
         self._kept: dict[float, asyncio.Future[None]] = {}  # places of those who will ask
         self._count = 0
         self._giving: asyncio.Task[None] | None = None
-
-    @property
-    def is_giving(self) -> bool:
-        """Whether what comes now has company."""
-        return self._giving is not None
+        self.is_giving = False  # What comes now has company. Invariant: `_giving` is not None.
 
     def turn(self, place: float) -> asyncio.Future[None]:
         """Done when it is the turn of what ended at this place."""
@@ -70,6 +66,7 @@ class Recall:
         if self._giving is None:
             loop = asyncio.get_running_loop()
             self._giving = loop.create_task(self._give(), context=Context())
+            self.is_giving = True
 
     async def _give(self) -> None:
         try:
@@ -86,7 +83,7 @@ class Recall:
                     future.set_result(None)
             await turns(TURNS)
         finally:
-            self._giving = None
+            self._giving, self.is_giving = None, False
             if self._asked:  # somebody came in the last turns
                 self._go_on()
             else:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .. import payloads
 from ..errors import NonRetryable
+from .step_threads import STEP
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -52,10 +53,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
             "in parts, or return it"
         )
     step = b""
-    if context.has_steps:
-        from .function import STEP
-
-        step = STEP.get() or b""
+    if context.has_steps and (running := STEP.get()) is not None:
+        step = running.key
     return context.pass_piece(step, text)
 
 

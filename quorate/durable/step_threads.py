@@ -11,6 +11,8 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import Any
 
+from msgspec import Struct
+
 INSIST_SECONDS = 5.0  # between two attempts to interrupt a thread
 
 Outcome = tuple[Any, BaseException | None]
@@ -44,14 +46,12 @@ class StepThread:
         self._call.interrupt()
 
 
-class StepThreads:
-    """The threads that one try of a step no longer awaits."""
+class StepThreads(Struct, eq=False):
+    """The threads that one try of the step with this `key` no longer awaits."""
 
-    __slots__ = ("has_nested_steps", "left")
-
-    def __init__(self) -> None:
-        self.left: list[StepThread] = []
-        self.has_nested_steps = False  # Then the value of a thread is not the value of the step.
+    key: bytes
+    left: tuple[StepThread, ...] = ()
+    has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
 
     @property
     def running(self) -> list[asyncio.Future[Outcome]]:
@@ -78,7 +78,8 @@ class StepThreads:
         return None if error is not None else (value,)
 
 
-THREADS: ContextVar[StepThreads | None] = ContextVar("quorate_step_threads", default=None)
+# The step that runs here, if any.
+STEP: ContextVar[StepThreads | None] = ContextVar("quorate_step", default=None)
 
 
 async def run_in_thread(function: Callable[[], Any]) -> Any:
@@ -89,8 +90,8 @@ async def run_in_thread(function: Callable[[], Any]) -> Any:
     except asyncio.CancelledError:
         if not thread.has_started:
             thread.interrupt()
-        if (threads := THREADS.get()) is not None:
-            threads.left.append(thread)
+        if (threads := STEP.get()) is not None:
+            threads.left += (thread,)
         raise
     if error is None:
         return value

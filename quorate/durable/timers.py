@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context as Variables
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from types import FrameType, MethodType
 from typing import Any
@@ -149,9 +149,11 @@ class Timers:
     def __init__(self) -> None:
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
         self._paused: list[tuple[Timer, float]] = []
-        self.recorded: WeakSet[Any] = (
-            WeakSet()
-        )  # Keys of timers whose expiry is a decision already.
+
+    @cached_property
+    def recorded(self) -> WeakSet[Any]:
+        """The keys of the timers whose expiry is a decision already."""
+        return WeakSet()
 
     @property
     def are_hidden(self) -> bool:
@@ -184,7 +186,7 @@ class Timers:
             if isinstance(held, MethodType) and isinstance(held.__self__, asyncio.Timeout):
                 yield _Timeout(held.__self__)
 
-    def claim(self, timers: list[Timer]) -> list[int]:
+    def claim(self, timers: Sequence[Timer]) -> list[int]:
         """The positions of the timers that have expired and are not recorded yet. From now on they
         count as recorded."""
         places = [
@@ -212,7 +214,7 @@ class Timers:
             timer.resume(max(seconds, 0.0))
 
 
-def hold(timers: list[Timer], then: Callable[[], None]) -> None:
+def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
     """Keeps these timers from expiring while a result travels from task to task. No call is open
     during those turns of the loop, so an expiry could not be recorded."""
     loop = asyncio.get_running_loop()

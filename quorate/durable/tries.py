@@ -37,16 +37,15 @@ class Tried(msgspec.Struct):
     message: str = ""
 
 
-class Tries:
+class Tries(msgspec.Struct):
     """By the retry rule of the job, unless options say otherwise."""
 
-    def __init__(self, context: Context, key: bytes, options: Options) -> None:
-        self._context = context
-        self._key = key
-        self._options = options
-        self._count = 0
-        self._began_at = 0.0
-        self._cancellations = 0  # that its task had received before the latest try began
+    _context: Context
+    _key: bytes
+    _options: Options
+    _count: int = 0
+    _began_at: float = 0.0
+    _cancellations: int = 0  # that its task had received before the latest try began
 
     def go_on_after(self, saved: Raw) -> None:
         """Earlier attempts have tried it, too."""
@@ -57,9 +56,10 @@ class Tries:
         """Since the latest try began."""
         return time.monotonic() - self._began_at
 
-    def begin(self, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    def begin(self, call: Callable[[], Awaitable[Any]], task: asyncio.Task[Any]) -> Awaitable[Any]:
+        """`task` is the current one."""
         self._began_at = time.monotonic()
-        self._cancellations = _cancellations()
+        self._cancellations = task.cancelling()
         seconds = self._options.timeout_seconds
         return call() if seconds is None else _within(seconds, call)
 

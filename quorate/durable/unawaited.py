@@ -33,8 +33,12 @@ class Unawaited:
         self._look_at = LOOK_AT
 
     def add(self, call: Call) -> None:
-        self._calls.append(call)
-        if len(self._calls) > self._look_at:
+        calls = self._calls
+        if calls and calls[-1].cr_frame is None:  # type: ignore[attr-defined]
+            calls[-1] = call  # The previous call has ended, as is usual.
+            return
+        calls.append(call)
+        if len(calls) > self._look_at:
             self._calls = self._left()
             self._look_at = 2 * len(self._calls) + LOOK_AT
 

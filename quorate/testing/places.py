@@ -15,9 +15,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from ..context import CURRENT
-from ..durable.function import STEP
 from ..durable.idle import LIBRARIES, PACKAGE
 from ..durable.plain import waiting_thread
+from ..durable.step_threads import STEP
 
 ORIGIN_FRAMES = 12
 COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

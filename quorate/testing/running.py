@@ -19,8 +19,8 @@ from ..attempts.endless import LOCK_OWNERS
 from ..attempts.failures import retry_after_ms, text_of, trace_of, type_name
 from ..context import CURRENT
 from ..durable.called import INHERITED, INHERITED_BY_DEFAULT
-from ..durable.function import STEP
 from ..durable.names import _PARTS
+from ..durable.step_threads import STEP
 from ..errors import BeginAgain, NonRetryable, RetryLater
 from ..wire.parsing.payload import given
 from .attempt import run_alone

@@ -12,9 +12,10 @@ from msgspec import Raw
 from .. import payloads
 from ..durable import names
 from ..durable.decisions import decision_of
-from ..durable.function import STEP, Function
+from ..durable.function import Function
 from ..durable.names import Name
 from ..durable.recall import Recall
+from ..durable.step_threads import STEP
 from ..durable.tries import NO_OPTIONS, Options
 from ..errors import PayloadInvalid
 from ..wire.answer_schema import misfit

@@ -39,4 +39,5 @@ class Hold:
 
     def is_sure(self, held_at: float) -> bool:
         """Of a job that was here at that time."""
-        return held_at >= self._lapsed_at and self._heard_at >= self.since()
+        since = get_running_loop().time() - self._doubt_seconds
+        return held_at >= self._lapsed_at and self._heard_at >= since

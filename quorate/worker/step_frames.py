@@ -6,11 +6,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from msgspec import Raw
+from msgspec import Raw, Struct
 
 from ..attempts.failures import NO_MASK
 from ..texts.masking import Mask
@@ -27,12 +27,13 @@ if TYPE_CHECKING:
 
 RESULT_BYTES_MAX = 64 << 10  # others would wait behind more
 FRAME_BYTES_MAX = 512 << 10
+EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
 Beginning = tuple[Key, asyncio.Future[StepsAnswer | None]]
 Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
-class Saying(NamedTuple):
+class Saying(Struct):
     """What a function says, with its `number` as `Move` has it, and who waits for the answer."""
 
     store: StepStore
@@ -77,8 +78,9 @@ class StepOutbox:
 
     def add(self, store: StepStore) -> None:
         """It has something to say, and nothing of it is on its way."""
+        if not self._ready:
+            self._wake.set()
         self._ready[store] = None
-        self._wake.set()
 
     def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
         """All that is ready. `next_number` is that of a frame, which the answer names."""
@@ -92,10 +94,20 @@ class StepOutbox:
         for store in ready:
             if store.is_busy:  # A request has taken its moves since. Its answer wakes it again.
                 continue
-            while store.waiting and (item := _item(store)) is not None:
+            job_id, attempt = store.key
+            while store.waiting:
+                said = store.waiting[0][0]
+                if said.kind != "completed" or said.is_shown or not isinstance(said.value, Raw):
+                    break  # It is not for frames.
+                result = bytes(said.value)
+                if len(result) > RESULT_BYTES_MAX:
+                    break
                 says.append(store.take())
-                items.append(item)
-                size += len(item[3]) + len(item[4])
+                took_ms = round(said.seconds * 1000)
+                items.append(
+                    (job_id, attempt, store.number, said.name, result, said.began, took_ms)
+                )
+                size += len(said.name) + len(result)
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), says, items)
                     says, items, size = [], [], 0
@@ -121,14 +133,15 @@ class StepOutbox:
 
     def _saved(self, frame: Saved) -> None:
         """The cluster has these, but for those without a number."""
-        answered = [*zip(self._unacked.pop(frame.seq, ()), frame.numbers, strict=False)]
-        left = [saying for saying, number in answered if not number]
-        asked = {saying.store for saying in left}
-        for (store, _, answer, _), number in answered:
-            if number and not answer.done():
-                answer.set_result(MoveAnswer(number=number))
-            if store not in asked:
-                self.link.free(store)
+        says, left = self._unacked.pop(frame.seq, ()), []
+        if 0 in frame.numbers:
+            left = [each for each, number in zip(says, frame.numbers, strict=False) if not number]
+        asked, free = {saying.store for saying in left}, self.link.free
+        for saying, number in zip(says, frame.numbers, strict=False):
+            if number and not saying.answer.done():
+                saying.answer.set_result(MoveAnswer(number=number))
+            if saying.store not in asked:
+                free(saying.store)
         if left:
             self.link.ask_again(left)
 
@@ -150,18 +163,4 @@ class StepOutbox:
 
 
 def _fresh(created_ms: int, holds: bool) -> StepsAnswer:
-    second, ms = divmod(created_ms, 1000)
-    created_at = datetime.fromtimestamp(second, UTC).replace(microsecond=ms * 1000)
-    return StepsAnswer([], created_at=created_at, holds=holds)
-
-
-def _item(store: StepStore) -> Item | None:
-    """What it says next; None: that is not for frames."""
-    said, _ = store.waiting[0]
-    if said.kind != "completed" or said.is_shown or not isinstance(said.value, Raw):
-        return None
-    result = bytes(said.value)
-    if len(result) > RESULT_BYTES_MAX:
-        return None
-    took_ms = round(said.seconds * 1000)
-    return (*store.key, store.number + 1, said.name, result, said.began, took_ms)
+    return StepsAnswer([], created_at=EPOCH + created_ms * MILLISECOND, holds=holds)

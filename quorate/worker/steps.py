@@ -58,6 +58,7 @@ class StepStore(Store):
         self.number = 0
         self.is_busy = False  # something is on its way
         self._link = link
+        self._loop = asyncio.get_running_loop()
         self._held_at = link.outbox.hold.since()
 
     def is_held(self, asked_at: float | None = None) -> bool:
@@ -83,7 +84,7 @@ class StepStore(Store):
         return await self._link.keep(self.key, output) if self._link.keep else output
 
     def say(self, said: Said) -> asyncio.Future[MoveAnswer]:
-        answer: asyncio.Future[MoveAnswer] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
         self.waiting.append((said, answer))
         if not self.is_busy:
             self._link.wake(self)
@@ -93,7 +94,8 @@ class StepStore(Store):
         """What it says next, which is on its way from here on."""
         self.is_busy = True
         self.number += 1
-        return Saying(self, *self.waiting.popleft(), self.number)
+        said, answer = self.waiting.popleft()
+        return Saying(self, said, answer, self.number)
 
 
 class StepLink:
@@ -207,9 +209,9 @@ class StepLink:
         try:
             answers = await self._post(moves)
             told = [*zip(says, answers, strict=True)]
-            for (store, said, future, _), answer in reversed(told):
+            for saying, answer in reversed(told):
                 if answer.code == AGAIN:
-                    store.waiting.appendleft((said, future))
+                    saying.store.waiting.appendleft((saying.said, saying.answer))
             for saying, answer in told:
                 if answer.code != AGAIN and not saying.answer.done():
                     saying.answer.set_result(answer)
