@@ -29,7 +29,7 @@ from .application.hooks import Hooks
 from .application.keyed import is_computed
 from .application.kinds import Kind, kind_of
 from .application.reactions import Reaction, ReactionOptions, begun_by
-from .application.worker_defaults import WorkerDefaults
+from .application.worker_defaults import WorkerDefaults, WorkerFlags
 from .client import Client
 from .durations import Duration, to_seconds
 from .errors import TaskDefinitionError
@@ -107,6 +107,14 @@ class Scheduler:
         MADE.add(self)
         for tell in ON_MADE:
             tell(self)
+
+    def _load_tasks(self) -> None:
+        """For a subclass whose tasks are declared elsewhere: adds those that are missing here."""
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        """Called once by `quorate worker`, before its event loop exists. A subclass returns True if
+        pool processes are to be forked from the state that it leaves."""
+        return False
 
     def _new_client(self) -> Client:
         return Client(

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import json
 import logging
 import os
 import signal
@@ -46,11 +47,13 @@ AT_ONCE = "a worker stores the schedules at its start, and the cluster runs them
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m quorate.celery", description=__doc__)
     parser.add_argument("-A", "--app", help="module of the application, or module:name")
-    parser.add_argument("-b", "--broker", help="has no use: QUORATE_NODES names the cluster")
+    parser.add_argument(
+        "-b", "--broker", help="only orders priorities: QUORATE_NODES names the cluster"
+    )
     parser.add_argument("--workdir", help="the folder to begin in")
     commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
     worker = commands.add_parser("worker", help="run tasks until a signal ends it")
-    beat = commands.add_parser("beat", help=f"store the schedules, and wait: {AT_ONCE}")
+    beat = commands.add_parser("beat", help="run the schedules that have their own is_due()")
     for each in (worker, beat):
         each.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
         each.add_argument("-l", "--loglevel", default="info")
@@ -63,7 +66,12 @@ def _parser() -> argparse.ArgumentParser:
     add("-c", "--concurrency", type=int, help="tasks at a time (one for each core)")
     add("-P", "--pool", help="prefork, threads or solo")
     add("-n", "--hostname", help="how the worker is shown")
-    add("-B", "--beat", action="store_true", help=f"has no use: {AT_ONCE}")
+    add(
+        "-B",
+        "--beat",
+        action="store_true",
+        help="also run the schedules that have their own is_due()",
+    )
     add("--autoscale", metavar="MAX,MIN", help="MAX tasks at a time")
     add("--max-tasks-per-child", type=int)
     add("--max-memory-per-child", type=int, metavar="KIB")
@@ -77,21 +85,30 @@ def _parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
     """The exit code."""
     given = list(sys.argv[1:] if argv is None else argv)
-    if wanted := next((each for each in given if each in INSTEAD), None):
+    commands = (
+        word
+        for before, word in zip(["", *given], given, strict=False)
+        if word in (*INSTEAD, "worker", "beat") and before not in ("-A", "--app", "--workdir")
+    )
+    if (wanted := next(commands, "")) in INSTEAD:
         print(f"there is no `{wanted}` here: use {INSTEAD[wanted]}", file=sys.stderr)
         return 2
     args = _parser().parse_args(given)
     if args.workdir:
         os.chdir(args.workdir)
     sys.path.insert(0, str(Path.cwd()))
+    level = args.loglevel.upper()
+    args.loglevel = LEVELS.get(level, level.lower())
     try:
         spec, found = (find(args.app)) if app is None else _place_of(app)
+        if args.broker:
+            found.conf.broker_url = args.broker
         if args.scheduler:
             found.conf.beat_scheduler = args.scheduler
         if args.logfile:
             log = os.open(shown_name(args.logfile), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
             os.dup2(log, sys.stderr.fileno())
-        return _beat(spec, found) if args.command == "beat" else _worker(args, spec, found)
+        return _beat(args, spec, found) if args.command == "beat" else _worker(args, spec, found)
     except ImproperlyConfigured as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
@@ -132,22 +149,30 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
     from ..cli import main as quorate
-    from .worker import queues_of
+    from .lifecycle import SETTINGS_VARIABLE
+    from .worker import CeleryScheduler, queues_of
 
-    if args.time_limit:
-        app.conf.task_time_limit = args.time_limit
-    if args.soft_time_limit:
-        app.conf.task_soft_time_limit = args.soft_time_limit
-    if args.pool:
-        app.conf.worker_pool = args.pool
     if args.autoscale and not args.concurrency:
         args.concurrency = max(int(each) for each in args.autoscale.split(","))
-    for name in ("concurrency", "max_tasks_per_child", "max_memory_per_child"):
-        if value := getattr(args, name):
-            app.conf[f"worker_{name}"] = value
-    level = args.loglevel.upper()
-    command = ["worker", spec, "--log-level", LEVELS.get(level, level.lower())]
-    command += ["--queues", args.queues or ",".join(queues_of(app))]
+    flags = {
+        "task_time_limit": args.time_limit,
+        "task_soft_time_limit": args.soft_time_limit,
+        "worker_pool": args.pool,
+        "worker_concurrency": args.concurrency,
+        "worker_max_tasks_per_child": args.max_tasks_per_child,
+        "worker_max_memory_per_child": args.max_memory_per_child,
+    }
+    settings = {name: value for name, value in flags.items() if value}
+    app.conf.update(settings)
+    os.environ[SETTINGS_VARIABLE] = json.dumps(settings)
+    if isinstance(app.scheduler, CeleryScheduler):
+        app.scheduler.lifecycle.runs_beat = args.beat
+    command = ["worker", spec, "--log-level", args.loglevel]
+    if not args.queues:
+        app.finalize()  # which imports the modules that may declare native tasks
+        native = {task.options.get("queue", "default") for task in app.scheduler.tasks.values()}
+        args.queues = ",".join([*queues_of(app), *sorted(native - {*queues_of(app)})])
+    command += ["--queues", args.queues]
     if args.hostname:
         command += ["--name", shown_name(args.hostname)]
     return quorate(command)
@@ -162,16 +187,23 @@ def shown_name(pattern: str) -> str:
     return pattern
 
 
-def _beat(spec: str, app: Celery) -> int:
-    """Stays until a signal, as whoever starts it takes an end for a crash."""
+def _beat(args: Any, spec: str, app: Celery) -> int:
+    """Stays until a signal even if it has nothing to do, or a supervisor would restart it."""
+    from ..texts.log_lines import configure
+    from .beat import Beat
+    from .lifecycle import set_up_logging
     from .worker import equip
 
-    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
+    configure(args.loglevel.upper(), is_json=False)
     scheduler = equip(app, "")
     scheduler.name = spec
+    set_up_logging()
     client, thread = scheduler.sync_parts()
     stored = thread.run(scheduler.sync_schedules(client))
     text = "%d schedules are stored. No process is needed for them: %s"
     logging.getLogger("quorate.celery").info(text, len(stored), AT_ONCE)
-    signal.sigwait({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
+    beat = Beat(app)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda number, frame: beat.stop())
+    beat.run()
     return 0

@@ -18,11 +18,14 @@ logger = logging.getLogger("quorate.celery")
 
 USED: dict[str, Any] = {
     "beat_cron_starting_deadline": None,
+    "beat_max_loop_interval": None,
     "beat_schedule": {},
+    "broker_url": None,  # says in which order priorities run
     "enable_utc": True,
     "imports": (),
     "include": (),
     "result_expires": None,
+    "result_serializer": "json",
     "task_acks_late": False,
     "task_always_eager": False,
     "task_annotations": None,
@@ -31,9 +34,11 @@ USED: dict[str, Any] = {
     "task_default_rate_limit": None,
     "task_eager_propagates": False,
     "task_ignore_result": False,
+    "task_queue_max_priority": None,
     "task_queues": None,
     "task_reject_on_worker_lost": None,
     "task_routes": None,
+    "task_serializer": "json",
     "task_soft_time_limit": None,
     "task_time_limit": None,
     "task_track_started": False,
@@ -46,6 +51,7 @@ USED: dict[str, Any] = {
 }
 # Of the rest, these say which way to go; all others have no use here.
 INSTEAD = {
+    "broker_transport_options": "only its priority_steps apply",
     "result_backend": "results stay in the cluster, for 30 days",
     "result_expires": "nodes keep ended jobs for their `history_retention_days` (30)",
     "worker_prefetch_multiplier": "a worker is given as many tasks as it has free slots; for many "
@@ -259,7 +265,8 @@ def _check(name: str, value: Any) -> None:
                 f"{name}='pickle': arguments and results are JSON, with dates, decimals, UUIDs and "
                 "bytes. Hand over an id in place of an object, and leave the setting out"
             )
-        logger.info("%s=%r: tasks are sent as JSON", name, value)
+        if value in ("msgpack", "yaml"):
+            logger.info("%s=%r: tasks are sent as JSON", name, value)
     if name in ACKS and value is False:
         raise ImproperlyConfigured(f"{name}=False: {ACKED}")
     if name == "beat_scheduler" and value not in BEATS:

@@ -18,6 +18,7 @@ logger = logging.getLogger("quorate.celery")
 
 Shared = list[tuple[Callable[..., Any], Mapping[str, Any]]]
 SHARED: Shared = []
+IGNORED = frozenset({"compression"})  # the cluster compresses what it stores
 
 
 class TaskRegistry(dict[str, Any]):
@@ -98,10 +99,13 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
 
 def _check(name: str, options: Mapping[str, Any]) -> None:
     """Raises ImproperlyConfigured. Names that Celery does not know either become attributes."""
-    for option in options.keys() & INSTEAD.keys():
+    for option in (options.keys() & INSTEAD.keys()) - IGNORED:
         raise ImproperlyConfigured(f"task {name}: {option}=: {INSTEAD[option]}")
     if options.get("serializer", "json") != "json":
-        raise ImproperlyConfigured(f"task {name}: serializer=: arguments are JSON here")
+        raise ImproperlyConfigured(
+            f"task {name}: serializer= is not supported for a single task. Remove it, and set "
+            "task_serializer for the whole application if JSON is not enough"
+        )
     for option in options.keys() & {name.removeprefix("task_") for name in ACKS}:
         if options[option] is False:
             raise ImproperlyConfigured(f"task {name}: {option}=False: {ACKED}")

@@ -32,6 +32,7 @@ class Message(msgspec.Struct, omit_defaults=True, kw_only=True):
     headers: dict[str, Any] = {}
     soft_time_limit: float | None = None
     ignore_result: bool | None = None
+    is_periodic: bool = False  # a schedule has submitted it, so no publish signal was sent yet
 
 
 class Request:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from fnmatch import translate
 from importlib import import_module
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
     from .app import Celery
 
 Route = Mapping[str, Any]
+REDIS_STEPS = (0, 3, 6, 9)
+STEPS_AFTER_DEFAULT = 6  # job priorities from 5 to 10
 
 
 def route_of(app: Celery, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Route:
@@ -77,14 +81,32 @@ def queue_name(queue: Any) -> str | None:
 
 
 def priority_of(app: Celery, priority: int | None) -> int | None:
-    """As nodes have it: 1 is the most urgent, 5 that of a job which says nothing.
+    """The job's priority: 1 is the most urgent, 10 the least, and None stands for 5.
 
-    With Redis 0 is the most urgent and what a task without one has, in four steps; with RabbitMQ 0
-    is the least urgent. So the first go from 5 to 10, and the others from 5 to 1."""
-    if priority is None:
-        return None
-    if not isinstance(priority, int) or not 0 <= priority <= 255:
+    Celery leaves the order to the broker. With Redis, 0 is the most urgent, and priorities between
+    two `priority_steps` are equal. With RabbitMQ, 0 is the least urgent. With both, a task without
+    a priority has 0. Raises ImproperlyConfigured if `broker_url` does not say which order applies.
+    """
+    if priority is not None and (not isinstance(priority, int) or not 0 <= priority <= 255):
         raise ValueError(f"a priority is a number from 0 to 9, not {priority!r}")
-    if str(app.conf.broker_url or "").startswith(("redis", "sentinel", "valkey")):
-        return (5, 7, 8, 10)[min(priority // 3, 3)]
-    return 5 - min((priority + 2) // 3, 4) if priority else 5
+    conf = app.conf
+    steps = (conf.broker_transport_options or {}).get("priority_steps") or REDIS_STEPS
+    highest = conf.task_queue_max_priority
+    if priority is None and len(steps) <= STEPS_AFTER_DEFAULT and not highest:
+        return None
+    broker = str(os.environ.get("CELERY_BROKER_URL") or conf.broker_url or "")
+    if priority and not broker:
+        raise ImproperlyConfigured(
+            f"priority={priority} is ambiguous without broker_url, because Redis and RabbitMQ "
+            "order priorities in opposite ways. Set broker_url to 'redis://' (0 runs first) or "
+            "'amqp://' (0 runs last). Quorate does not connect to it"
+        )
+    priority = priority or 0
+    if broker.startswith(("redis", "sentinel", "valkey")):
+        step = max(bisect(steps, min(priority, 9)) - 1, 0)
+        if len(steps) <= len(REDIS_STEPS):
+            return (5, 7, 8, 10)[step]
+        return step + (5 if len(steps) <= STEPS_AFTER_DEFAULT else 1)
+    if highest:
+        return 10 - min(priority, highest, 9)
+    return 5 - min((priority + 2) // 3, 4)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import timedelta
-from typing import Any, NoReturn
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Any, NamedTuple, NoReturn
 
 from .exceptions import ImproperlyConfigured
+from .utils.time import remaining
 
 Field = str | int | Iterable[int]
 _NAME = re.compile(r"[a-z]{3,}", re.IGNORECASE)
@@ -19,6 +20,51 @@ def _text(value: Field) -> str:
         return str(value)
     text = value if isinstance(value, str) else ",".join(str(each) for each in value)
     return _NAME.sub(lambda name: name[0][:3].lower(), text.replace(" ", ""))
+
+
+class schedstate(NamedTuple):
+    """The result of `is_due`. `next` is the number of seconds until the next check."""
+
+    is_due: bool
+    next: float
+
+
+class BaseSchedule:
+    """The base class of custom schedules. A beat process calls their `is_due`."""
+
+    def __init__(self, nowfun: Any = None, app: Any = None) -> None:
+        self.nowfun = nowfun
+        self._app = app
+
+    @property
+    def app(self) -> Any:
+        from .app import current_application
+
+        return self._app or current_application()
+
+    @app.setter
+    def app(self, app: Any) -> None:
+        self._app = app
+
+    @property
+    def tz(self) -> tzinfo:
+        zone: tzinfo = self.app.timezone
+        return zone
+
+    def now(self) -> datetime:
+        now: datetime = (self.nowfun or self.app.now)()
+        return now
+
+    def maybe_make_aware(self, dt: datetime, naive_as_utc: bool = True) -> datetime:
+        if dt.tzinfo is not None:
+            return dt
+        return dt.replace(tzinfo=UTC if naive_as_utc else self.tz).astimezone(self.tz)
+
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        raise NotImplementedError
+
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        raise NotImplementedError
 
 
 class crontab:
@@ -61,12 +107,13 @@ class crontab:
         return f"<crontab: {' '.join(self.fields)} (m/h/dM/MY/d)>"
 
 
-class schedule:
+class schedule(BaseSchedule):
     """Every so many seconds."""
 
     def __init__(
         self, run_every: float | timedelta, relative: bool = False, nowfun: Any = None, **more: Any
     ) -> None:
+        super().__init__(nowfun, more.get("app"))
         is_span = isinstance(run_every, timedelta)
         self.seconds = run_every.total_seconds() if is_span else float(run_every)  # type: ignore
         self.relative = relative
@@ -74,6 +121,14 @@ class schedule:
     @property
     def run_every(self) -> timedelta:
         return timedelta(seconds=self.seconds)
+
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        start, now = self.maybe_make_aware(last_run_at), self.maybe_make_aware(self.now())
+        return remaining(start, self.run_every, now, self.relative)
+
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        left = self.remaining_estimate(last_run_at).total_seconds()
+        return schedstate(True, self.seconds) if left <= 0 else schedstate(False, left)
 
     def __repr__(self) -> str:
         return f"<freq: {self.seconds:.2f} seconds>"
@@ -96,6 +151,14 @@ def maybe_schedule(value: Any, relative: bool = False, app: Any = None) -> Any:
     return value
 
 
+def is_custom(value: Any) -> bool:
+    """Whether the application's own code decides when this schedule is due."""
+    return isinstance(value, BaseSchedule) and any(
+        getattr(type(value), method) is not getattr(schedule, method)
+        for method in ("is_due", "remaining_estimate")
+    )
+
+
 def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> dict[str, Any]:
     """The options of a schedule. Raises ImproperlyConfigured."""
     value = maybe_schedule(value, relative)
@@ -105,6 +168,11 @@ def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> di
         raise ImproperlyConfigured(
             f"{value!r} is no schedule: write crontab(...) of quorate.celery.schedules, a "
             "timedelta or a number of seconds"
+        )
+    if hasattr(value, "is_due") or hasattr(value, "remaining_estimate"):
+        raise ImproperlyConfigured(
+            f"{type(value).__name__} overrides a method of crontab, which the cluster cannot call. "
+            "Use a plain crontab and check the condition in the task, or subclass BaseSchedule"
         )
     if timezone is None:
         raise ImproperlyConfigured(

@@ -3,11 +3,16 @@
 Celery's JSON knows dates, times, UUIDs, decimals and bytes, and a task gets them as they were. Here
 these are objects with `__type__` and `__value__`. So is a mapping with a key that begins with a
 dollar sign: in the steps of workflows nodes take such an object for a reference.
+
+An application may name a serializer that it has registered with kombu. Then every value that JSON
+would not bring back exactly goes through that serializer. The receiver uses only the serializer of
+its own settings, so a sender cannot choose another one.
 """
 
 from __future__ import annotations
 
 import base64
+import sys
 import uuid
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
@@ -15,10 +20,12 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 
-from .exceptions import EncodeError
+from .exceptions import EncodeError, ImproperlyConfigured
+from .kombu.serialization import REGISTERED, Codec
 
 TYPE, VALUE = "__type__", "__value__"
 PLAIN = (str, int, float, bool, type(None))
+BUILT_IN = (None, "json", "msgpack", "yaml", "pickle")  # the settings refuse pickle
 
 _READ: dict[str, Callable[[Any], Any]] = {
     "datetime": datetime.fromisoformat,
@@ -29,25 +36,92 @@ _READ: dict[str, Callable[[Any], Any]] = {
     "decimal": Decimal,
     "bytes": base64.b64decode,
     "dict": lambda pairs: {name: decode(value) for name, value in pairs},
+    "custom": lambda text: _required_codec()[1](str(text)),
+    "custom-bytes": lambda text: _required_codec()[1](base64.b64decode(text)),
 }
 
 
 def encode(value: Any) -> Any:
     """Plain values for JSON. EncodeError for what has no such form."""
+    if type(value) in PLAIN:
+        return value
+    codec = _codec()
+    if codec is None:
+        return _as_json(value)
+    return _exactly([*value] if type(value) is tuple else value, codec)
+
+
+def _codec() -> Codec | None:
+    """The current application's own serializer, if it has one."""
+    from .app import current_application
+
+    conf = current_application().conf
+    names = [
+        each for each in (conf.task_serializer, conf.result_serializer) if each not in BUILT_IN
+    ]
+    if not names:
+        return None
+    name = names[0]
+    if name in REGISTERED:
+        return REGISTERED[name]
+    registry = getattr(sys.modules.get("kombu.serialization"), "registry", None)
+    if registry is None or name not in registry.name_to_type:
+        raise ImproperlyConfigured(
+            f"the serializer {name!r} is not registered: call kombu.serialization.register() "
+            "before the first task is sent"
+        )
+
+    def loads(data: Any) -> Any:
+        content_type = registry.name_to_type[name]
+        return registry.loads(data, content_type, "binary", accept=[content_type])
+
+    return lambda value: registry.dumps(value, name)[2], loads
+
+
+def _required_codec() -> Codec:
+    codec = _codec()
+    if codec is None:
+        raise ImproperlyConfigured(
+            "this value was written by a custom serializer, but this application has none: set the "
+            "same task_serializer as in the sender"
+        )
+    return codec
+
+
+def _exactly(value: Any, codec: Codec) -> Any:
+    """Lists, dicts and plain values stay readable. The rest goes through the serializer."""
+    kind = type(value)
+    if kind in PLAIN:
+        return value
+    if kind is list:
+        return [_exactly(each, codec) for each in value]
+    is_signature = isinstance(value, dict) and kind.__module__.startswith(f"{__package__}.")
+    if is_signature or (kind is dict and all(type(name) is str for name in value)):
+        return _mapping(value, lambda each: _exactly(each, codec))
+    try:
+        data = codec[0](value)
+    except Exception as error:
+        raise EncodeError(f"the serializer cannot encode {kind.__name__}: {error}") from error
+    if isinstance(data, str):
+        return {TYPE: "custom", VALUE: data}
+    return {TYPE: "custom-bytes", VALUE: base64.b64encode(data).decode()}
+
+
+def _as_json(value: Any) -> Any:
     if isinstance(value, Enum):
-        return encode(value.value)
+        return _as_json(value.value)
     if isinstance(value, PLAIN):
         return value
     if isinstance(value, Mapping):
-        return _mapping(value)
+        return _mapping(value, _as_json)
     if isinstance(value, (list, tuple)):
-        return [encode(each) for each in value]
+        return [_as_json(each) for each in value]
     return _tagged(value)
 
 
-def _mapping(value: Mapping[Any, Any]) -> Any:
+def _mapping(value: Mapping[Any, Any], convert: Callable[[Any], Any]) -> Any:
     pairs = [
-        (name if isinstance(name, str) else _key(name), encode(v)) for name, v in value.items()
+        (name if isinstance(name, str) else _key(name), convert(v)) for name, v in value.items()
     ]
     if any(name[:1] == "$" or name == TYPE for name, _ in pairs):
         return {TYPE: "dict", VALUE: pairs}
@@ -78,7 +152,7 @@ def _tagged(value: Any) -> Any:
         case bytes() | bytearray() | memoryview():
             return {TYPE: "bytes", VALUE: base64.b64encode(value).decode()}
     if callable(own := getattr(value, "__json__", None)):
-        return encode(own())
+        return _as_json(own())
     if type(value).__module__ == "django.utils.functional":  # a text that is translated later
         return str(value)
     raise EncodeError(

@@ -6,7 +6,9 @@ from __future__ import annotations
 import inspect
 import logging
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from .exceptions import ImproperlyConfigured
@@ -16,10 +18,23 @@ Receiver = Callable[..., Any]
 Row = tuple[Any, Any, Callable[[], Receiver | None]]  # its id, whom it listens to, itself
 
 
-class Signal:
-    """One moment that others may wait for."""
+_is_muted: ContextVar[bool] = ContextVar("celery_signals_muted", default=False)
 
-    def __init__(self, name: str) -> None:
+
+@contextmanager
+def muted() -> Iterator[None]:
+    """No signal has receivers inside this block. For building a job that is not sent."""
+    token = _is_muted.set(True)
+    try:
+        yield
+    finally:
+        _is_muted.reset(token)
+
+
+class Signal:
+    """An event that receivers can connect to."""
+
+    def __init__(self, name: str = "", providing_args: Any = None) -> None:
         self.name = name
         self._receivers: list[Row] = []
 
@@ -28,7 +43,10 @@ class Signal:
 
     @property
     def receivers(self) -> list[Receiver]:
-        return [found for _, _, get in self._receivers if (found := get()) is not None]
+        return [found for _, _, get in self._rows() if (found := get()) is not None]
+
+    def _rows(self) -> list[Row]:
+        return [*self._receivers] if self._receivers and not _is_muted.get() else []
 
     def connect(
         self,
@@ -63,7 +81,7 @@ class Signal:
     def send(self, sender: Any, **told: Any) -> list[tuple[Receiver, Any]]:
         """Calls each receiver. What one raises is logged, and given back in place of its answer."""
         answers: list[tuple[Receiver, Any]] = []
-        for _, wanted, get in [*self._receivers]:
+        for _, wanted, get in self._rows():
             receiver = get()
             if receiver is None or not _fits(wanted, sender):
                 continue
@@ -116,6 +134,7 @@ task_postrun = Signal("task_postrun")
 task_success = Signal("task_success")
 task_retry = Signal("task_retry")
 task_failure = Signal("task_failure")
+task_revoked = Signal("task_revoked")
 worker_init = Signal("worker_init")
 worker_ready = Signal("worker_ready")
 worker_shutdown = Signal("worker_shutdown")
@@ -129,7 +148,6 @@ after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")
 
 _EVENTS = "the cluster tells it, as events of jobs (GET /v1/jobs/{id}/events) and metrics"
-task_revoked = _Missing("task_revoked", f"AsyncResult.state tells it, and {_EVENTS}")
 task_rejected = _Missing("task_rejected", _EVENTS)
 task_unknown = _Missing("task_unknown", "such jobs fail with `unknown_task`; an alert can tell you")
 task_internal_error = _Missing("task_internal_error", "use task_failure")

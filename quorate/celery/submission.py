@@ -46,6 +46,7 @@ UNUSED = frozenset(
         *("retry", "retry_policy", "connection", "producer", "publisher", "compression"),
         *("add_to_parent", "shadow", "delivery_mode", "mandatory", "immediate", "reply_to"),
         *("router", "route_name", "chord", "argsrepr", "kwargsrepr", "backend", "result_cls"),
+        *("MessageGroupId", "MessageDeduplicationId"),  # of Amazon SQS
     }
 )
 
@@ -165,7 +166,7 @@ def submit(
     node could be reached."""
     client, thread = app.scheduler.sync_parts()
     try:
-        if outbox is not None:
+        if outbox is not None and client.has_outbox:
             handles: list[Any] = [*submit_sync(requests, outbox)]
         elif len(requests) == 1:
             handles = [thread.call(client.submit_request(requests[0]))]

@@ -1,24 +1,24 @@
-"""Gives a worker what an application has: tasks, schedules, and its signals as hooks."""
+"""Fills the Scheduler of a Celery application with what a worker needs: its tasks, its schedules,
+its worker settings, and hooks that send its signals."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import os
 import sys
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from ..app import Scheduler
-from ..application.worker_defaults import WorkerDefaults
-from ..watchers import watch
-from . import beat, limits, signals
-from .canvas import Signature
+from ..application.worker_defaults import WorkerDefaults, WorkerFlags
+from ..context import current
+from ..requests import job_request
+from ..views import EndedJob
+from . import beat, revocations, signals
 from .exceptions import ImproperlyConfigured
 from .execution import work
-from .losses import Losses, are_heard
+from .lifecycle import Lifecycle, concurrency_of
 from .request import Message
-from .submission import LOSSES_MAX, job_options
+from .routes import priority_of, queue_name, route_of
+from .submission import LOSSES_MAX, NO_LIMIT_SECONDS
 
 if TYPE_CHECKING:
     from .app import Celery
@@ -27,22 +27,63 @@ if TYPE_CHECKING:
 WARM_SECONDS = 86_400.0  # Celery's worker lets tasks end, however long they take
 
 
+class CeleryScheduler(Scheduler):
+    """`app.scheduler`. It may have native tasks too, declared with `@app.scheduler.task()`."""
+
+    def __init__(self, celery: Celery) -> None:
+        self.celery = celery
+        self.lifecycle = Lifecycle(celery)
+        self.home = ""  # the module in which pool processes find the application
+        self.is_equipped = False
+        self.celery_tasks: set[str] = set()  # the names of the tasks that are not native
+        # A pytest fixture uses the application while the base class is still being initialised.
+        vars(celery)["scheduler"] = self
+        super().__init__()
+
+    def _load_tasks(self) -> None:
+        self.celery.finalize()
+        for name, task in [*self.celery.tasks.items()]:
+            if name not in self.celery_tasks:
+                self.home = self.home or place_of(self.celery)[0]
+                _add(self, task, self.home)
+                self.celery_tasks.add(name)
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        app = self.celery
+        equip(app, "")
+        self.lifecycle.initialise(flags)
+        self._load_tasks()  # receivers may have added tasks, or changed settings
+        for name in self.celery_tasks:
+            self.tasks[name].options.update(_options_of(app.tasks[name]))
+        self.worker_defaults = defaults_of(app)
+        _report_revocations(self, flags.queues)
+        app.close()  # a forked process must not inherit a connection to the nodes
+        return True
+
+
 def equip(app: Celery, module: str) -> Scheduler:
     """The application's Scheduler with everything in it. `module`: where processes find it."""
     scheduler = app.scheduler
-    if scheduler.tasks:
+    if not isinstance(scheduler, CeleryScheduler):
+        raise ImproperlyConfigured(
+            "app.scheduler was replaced, so a worker cannot add the Celery tasks to it. To choose "
+            "a cluster, call app.scheduler.use_nodes(...) or set QUORATE_NODES"
+        )
+    if scheduler.is_equipped:
         return scheduler
-    app.finalize()
-    module = module or place_of(app)[0]
-    for task in app.tasks.values():
-        _add(scheduler, task, module)
+    scheduler.home = scheduler.home or module
+    scheduler._load_tasks()
     if app.conf.task_always_eager:
         raise ImproperlyConfigured(
             "task_always_eager: tasks run where they are called, so there is nothing for a worker"
         )
     scheduler.schedules += beat.specs_of(app)
     scheduler.worker_defaults = defaults_of(app)
-    _listen(app, scheduler)
+    scheduler.queues |= {*queues_of(app)}
+    scheduler.lifecycle.install()
+    scheduler.is_equipped = True
+    _add_revoked_task(scheduler)
+    _report_revocations(scheduler, None)
     return scheduler
 
 
@@ -57,21 +98,55 @@ def place_of(app: Celery) -> tuple[str, str]:
 
 def _add(scheduler: Scheduler, task: Task, module: str) -> None:
     def run(message: Message) -> Any:
+        if message.is_periodic and (context := current()).attempt == 1:
+            beat.announce_run(task.name, message, context.job_id, context.queue)
         return work(task, message)
 
     run.__module__, run.__doc__, run.__qualname__ = module, task.__doc__, task.name
-    said = job_options(task.app, Signature(task.name), Message())
-    options = {name: said[name] for name in ("queue", "priority", "timeout") if name in said}
     is_late = task.is_acked_late
     made = scheduler.task(
         task.name,
-        **options,
+        **_options_of(task),
         max_retries=LOSSES_MAX if is_late else 0,
         non_retryable=BaseException,  # a task says itself when it runs again
     )(run)
     made.repeats = {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_late else set()
     if task.throws:
         logging.getLogger(f"quorate.task.{task.name}").addFilter(_Expected(task.throws))
+
+
+def _options_of(task: Task) -> dict[str, Any]:
+    """The defaults for jobs that are not sent through Celery's API, such as those from HTTP."""
+    app = task.app
+    try:
+        route = route_of(app, task.name, (), {}, {})
+    except (LookupError, TypeError, ValueError):  # a router function that needs the arguments
+        route = {}
+    priorities = (task.priority, route.get("priority"), app.conf.task_default_priority)
+    options = {
+        "queue": queue_name(task.queue or route.get("queue")) or app.conf.task_default_queue,
+        "priority": priority_of(app, next((each for each in priorities if each is not None), None)),
+        "timeout": task.time_limit or app.conf.task_time_limit or NO_LIMIT_SECONDS,
+    }
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _add_revoked_task(scheduler: CeleryScheduler) -> None:
+    def run(job: EndedJob) -> None:
+        revocations.announce(scheduler.celery, job)
+
+    run.__module__, run.__doc__ = scheduler.home, "Sends Celery's signal task_revoked."
+    scheduler.task(revocations.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
+
+
+def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
+    """The follow-up job goes to the task's own queue if this worker serves that queue."""
+    if not signals.task_revoked.receivers:
+        return
+    for name in scheduler.celery_tasks:
+        options = scheduler.tasks[name].options
+        queue = options["queue"] if not served or options["queue"] in served else served[0]
+        options["on_failure"] = job_request(revocations.NAME, {}, {"queue": queue})
 
 
 class _Expected(logging.Filter):
@@ -92,12 +167,12 @@ def defaults_of(app: Celery) -> WorkerDefaults:
     """What a worker takes where its flags say nothing: as with Celery one process for each core,
     and all the time that running tasks need."""
     conf, pool = app.conf, app.conf.worker_pool
-    count = 1 if pool == "solo" else conf.worker_concurrency or len(os.sched_getaffinity(0))
+    count = concurrency_of(app)
     has_processes = pool in (None, "prefork", "processes")
     return WorkerDefaults(
         slots=None if has_processes else count,
         processes=count if has_processes else None,
-        process_jobs_max=conf.worker_max_tasks_per_child,
+        process_jobs_max=conf.worker_max_tasks_per_child or 0,
         process_memory_max=(conf.worker_max_memory_per_child or 0) * 1024 or None,
         grace_seconds=WARM_SECONDS,
     )
@@ -109,53 +184,3 @@ def queues_of(app: Celery) -> list[str]:
     if not named:
         return [app.conf.task_default_queue]
     return [str(getattr(each, "name", each)) for each in named]
-
-
-def _listen(app: Celery, scheduler: Scheduler) -> None:
-    """Receivers may submit tasks, and wait: they run beside the event loop."""
-    hooks = scheduler.hooks
-
-    @hooks.worker_start
-    async def begin() -> None:
-        app.conf.tell_unused()
-        if scheduler.worker_defaults.processes and are_heard(app):
-            watch(Losses(app))
-        await limits.store(app)
-        await asyncio.to_thread(_begin, app)
-
-    @hooks.worker_stop
-    async def end() -> None:
-        await asyncio.to_thread(signals.worker_shutdown.send, _sender(app))
-
-    @hooks.process_start
-    def begin_process() -> None:
-        _set_up_logging()
-        signals.worker_process_init.send(app)
-
-    @hooks.process_stop
-    def end_process() -> None:
-        signals.worker_process_shutdown.send(app, pid=os.getpid(), exitcode=0)
-
-
-def _sender(app: Celery) -> SimpleNamespace:
-    """Of signals about a worker: receivers ask it for the application."""
-    return SimpleNamespace(app=app, hostname=f"celery@{os.uname().nodename}")
-
-
-def _begin(app: Celery) -> None:
-    name = os.uname().nodename
-    signals.celeryd_init.send(f"celery@{name}", instance=app, conf=app.conf, options={})
-    signals.celeryd_after_setup.send(f"celery@{name}", instance=app, conf=app.conf)
-    signals.worker_init.send(_sender(app))
-    if app.conf.beat_schedule:
-        signals.beat_init.send(app)
-    signals.worker_ready.send(_sender(app))
-
-
-def _set_up_logging() -> None:
-    """A program that sets up its own logging does so here, after the worker's."""
-    level, root = logging.getLogger().level, logging.getLogger()
-    told = {"loglevel": level, "logfile": None, "format": None, "colorize": False}
-    signals.setup_logging.send(None, **told)
-    signals.after_setup_logger.send(None, logger=root, **told)
-    signals.after_setup_task_logger.send(None, logger=logging.getLogger("quorate.task"), **told)

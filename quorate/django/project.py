@@ -18,6 +18,7 @@ from django.conf import settings
 from ..app import Scheduler
 from ..application.carriers import CARRIER, scheduler_of
 from ..application.hooks import Hooks
+from ..application.worker_defaults import WorkerDefaults, WorkerFlags
 from ..errors import TaskDefinitionError
 from ..outbox import Relay
 from . import clients
@@ -99,6 +100,22 @@ class Project(Scheduler):
                 )
             self.tasks[name] = task
         self.schedules += member.schedules
+        self.reactions += member.reactions
+        self.templates.update(member.templates)
+        self._gather_worker_settings(member)
+
+    def _gather_worker_settings(self, member: Scheduler) -> None:
+        """The first application that has worker settings decides for the whole project."""
+        self.queues |= member.queues
+        if self.worker_defaults == WorkerDefaults():
+            self.worker_defaults = member.worker_defaults
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        forks = [member._prepare_worker(flags) for member in self.members]
+        self.worker_defaults = WorkerDefaults()
+        for member in self.members:  # their start-up code may have changed the settings
+            self._gather_worker_settings(member)
+        return any(forks)
 
     def _add(self, name: str, task: Any) -> None:
         options = {k: v for k, v in options_of(task.func).items() if k in FOR_WORKERS}

@@ -12,7 +12,8 @@ from ..children import end_all
 from ..cli.processes.reload import Sources
 
 LOOK_SECONDS = 0.5
-STOP_SECONDS = 15.0
+STOP_SECONDS = 15.0  # before a reload
+END_SECONDS = 90_000.0  # after a signal: longer than any default grace period of the worker
 
 
 def run_reloaded(folder: Path) -> int:
@@ -28,7 +29,7 @@ async def _run(command: list[str], folder: Path) -> int:
     while True:
         child = await asyncio.create_subprocess_exec(*command)
         changed = await _changed(sources, stop, child)
-        await end_all([child], STOP_SECONDS)
+        await end_all([child], END_SECONDS if changed is None else STOP_SECONDS)
         if changed is None:
             return 0
         print(f"{changed} has changed: the worker starts anew", file=sys.stderr, flush=True)

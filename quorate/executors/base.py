@@ -26,6 +26,7 @@ from .process_pool import ProcessPool, Recycling
 if TYPE_CHECKING:
     from ..delegation.containers.api import EngineApi
     from ..wire.outgoing import AddressRules, Outgoing
+    from .fork_server import ForkServer
 
 
 KILLED_SOONER = 300  # thousandths of the machine's memory, as if a job's process held them
@@ -78,6 +79,7 @@ class Tools:
         self.limits = JobLimits()
         self.sandbox = False  # the same have no network, and write to temporary files only
         self.recycling = Recycling()  # of processes
+        self.fork_server: ForkServer | None = None  # without it, each process is a new interpreter
         self.lend: Callable[[int], None] = lambda count: None  # slots that jobs here do not need
         # Told for how many seconds an attempt, by job and number, took none, and of how many.
         self.slotless: Callable[[tuple[int, int], float, float], None] = lambda *said: None

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from ..texts.log_lines import is_json
 from . import process_wire as wire
+from .fork_server import Forked
 
 if TYPE_CHECKING:
     from .base import Tools
@@ -39,22 +40,31 @@ class PoolProcess:
         self.jobs = 0
         self.is_ready = False  # it has imported the tasks
         self._tools = tools
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | Forked | None = None
+        self._exit: asyncio.Task[object] | None = None  # waits for the end of the process
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
     async def start(self, modules: list[str]) -> None:
         """Returns once it has imported the tasks. Raises ProcessGone."""
         own, other = socket.socketpair()
-        with other:
-            self._process = self._spawn(other.fileno())
+        try:
+            with other:
+                server = self._tools.fork_server
+                forked = await server.fork(other) if server is not None else None
+                self._process = forked or self._spawn(other.fileno())
+        except BaseException:
+            own.close()
+            raise
         self._tools.begun(self._process.pid)
         self._reader, self._writer = await asyncio.open_connection(sock=own)
         main_path = str(Path(getattr(sys.modules["__main__"], "__file__", None) or "").absolute())
         log_level = logging.getLogger().getEffectiveLevel()
         tools = self._tools
         how = (log_level, is_json(), tools.log_prints, tools.confinement())
-        self.send(wire.Begin(modules, main_path, sys.path, *how, tools.nodes, tools.measures))
+        begin = wire.Begin(modules, main_path, sys.path, *how, tools.nodes, tools.measures)
+        begin.is_forked, begin.mark = forked is not None, tools.mark
+        self.send(begin)
         try:
             async with asyncio.timeout(START_SECONDS):
                 ready = await self.read()
@@ -103,7 +113,7 @@ class PoolProcess:
             with contextlib.suppress(ValueError):
                 number = signal.Signals(-code)
                 return f"its process was killed by {number.name}{KILL_HINTS.get(number, '')}"
-        return f"its process ended with exit code {code}"
+        return "its process ended" + ("" if code is None else f" with exit code {code}")
 
     def memory_bytes(self) -> int:
         """What it has in memory, without what it shares; 0 where the system does not tell."""
@@ -123,7 +133,12 @@ class PoolProcess:
             return
         if self._writer is not None:
             self._writer.close()
-        waiting = asyncio.create_task(asyncio.to_thread(process.wait))
+        if self._exit is None:
+            ended = (
+                process.wait() if isinstance(process, Forked) else asyncio.to_thread(process.wait)
+            )
+            self._exit = asyncio.create_task(ended)
+        waiting = self._exit
         try:
             await asyncio.wait((waiting,), timeout=seconds)
         finally:

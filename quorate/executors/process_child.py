@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import queue
 import runpy
 import signal
@@ -293,12 +294,15 @@ def _failed(error: BaseException, task: Task[Any], context: Context, mask: Mask)
 
 def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
     """The names of each module with tasks."""
-    configure(begin.log_level, is_json=begin.log_json)
     sys.path[:] = begin.search_path
     print_any_text()
     keep_records()
     if begin.log_prints:
         keep_prints()
+    if begin.is_forked:  # setting up logging or Django again would undo the application's changes
+        os.environ.update([begin.mark.split("=")] if begin.mark else ())
+        return {name: vars(import_module(name)) for name in begin.modules}
+    configure(begin.log_level, is_json=begin.log_json)
     django_project.set_up()
     return {
         name: _run_main(begin.main_path) if name == "__main__" else vars(import_module(name))
@@ -330,6 +334,11 @@ def _apps(names: Mapping[str, Any]) -> dict[Scheduler, None]:
     found = (task.app if isinstance(task, Task) else task for task in tasks)
     apps = (scheduler_of(each, str(names.get("__name__"))) for each in [*found])
     return dict.fromkeys(app for app in apps if app is not None)
+
+
+def serve(link: socket.socket) -> None:
+    """The work of a process that the fork server has made."""
+    Process(link).serve()
 
 
 def main() -> None:

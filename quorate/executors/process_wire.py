@@ -28,6 +28,8 @@ class Begin(msgspec.Struct, array_like=True, tag="begin"):
     limits: dict[str, int] = {}
     nodes: list[str] = []  # of the application, as the worker was told
     measures: bool = False  # what jobs use
+    is_forked: bool = False  # the process is a copy of the worker, with the application loaded
+    mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
 
 
 class Run(msgspec.Struct, array_like=True, tag="run"):

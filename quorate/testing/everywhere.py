@@ -62,6 +62,7 @@ def working(url: str, thread: LoopThread) -> Iterator[None]:
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(url)
         stack.callback(lambda client: thread.run(client.close()), app.client)
+        app._load_tasks()
         if not app.tasks:
             return
 

@@ -351,6 +351,8 @@ class FakeCluster:
     async def _declare(self) -> None:
         """Tells the node what a worker would tell it, also of tasks that are defined later."""
         app = self._app
+        if self._runs_tasks:
+            app._load_tasks()
         declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
         with self._lock:
             if declared == self._declared:

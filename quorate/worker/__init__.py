@@ -55,6 +55,7 @@ from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from ..app import Scheduler
+    from ..executors.fork_server import ForkServer
     from .declarations import Declarer
 
 logger = logging.getLogger("quorate.worker")
@@ -178,6 +179,7 @@ class Worker:
         self.grace_seconds = to_seconds(grace)
         self.registered = asyncio.Event()
         self.restarts = False  # the program starts anew when a function hangs, if it can
+        self.fork_server: ForkServer | None = None  # set by a program that made one before its loop
         self.needs_restart = False
         self.has_left = False  # and nothing of its jobs is lost, whatever else does not end
         self.on_hurry: Callable[[], None] = _nothing  # `left_seconds` have begun
@@ -324,6 +326,7 @@ class Worker:
         tools.recycling, tools.measures = self.recycling, PRICE in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
         tools.limits, tools.sandbox = self.limits, self.sandbox
+        tools.fork_server = self.fork_server
         tools.nodes = self.app.nodes if self.app is not None else []
         tools.containers, tools.engines = self.containers, self.engines
         tools.on_groups, tools.mark = watchdog.groups, watchdog.mark

@@ -321,7 +321,7 @@ def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
         with pytest.raises(ImproperlyConfigured, match=re.escape(told)):
             write()
     with pytest.raises(AttributeError, match="quorate workers list"):
-        app.control.inspect()
+        app.control.inspect().reserved()
     with pytest.raises(AttributeError, match="quorate queues list"):
         app.connection().channel()
     assert shared_task is not None

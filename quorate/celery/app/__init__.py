@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, tzinfo
 from functools import cached_property
-from importlib.util import find_spec
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -26,7 +25,7 @@ from ..registry import SHARED, TaskRegistry, make_task
 from ..request import Message, current
 from ..result import AsyncResult, GroupResult
 from ..signals import Signal
-from .task import Task
+from .task import Task as BaseTask
 
 # What programs reach for and a cluster does not have.
 INSTEAD = {
@@ -68,11 +67,11 @@ class Celery:
         self._tasks = TaskRegistry()
         self._discoveries: list[tuple[Any, str | None]] = []
         self._is_finalized = False
-        self.Task: Any = _imported(task_cls) if task_cls is not None else Task
+        self._task_cls = task_cls or BaseTask
         if set_as_current:
             self.set_current()
-        make_task(self, _map, {"name": MAP})
-        make_task(self, _starmap, {"name": STARMAP})
+        make_task(self, _map, {"name": MAP, "base": BaseTask})
+        make_task(self, _starmap, {"name": STARMAP, "base": BaseTask})
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"
@@ -81,6 +80,12 @@ class Celery:
         if name in INSTEAD:
             raise AttributeError(f"app.{name} has no counterpart: {INSTEAD[name]}")
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    @cached_property
+    def Task(self) -> Any:
+        """The base class of this application's tasks. It is imported on first use, because its
+        module often imports the application."""
+        return _imported(self._task_cls)
 
     def set_current(self) -> None:
         """From now on `shared_task` and `current_app` mean this one."""
@@ -91,7 +96,9 @@ class Celery:
     @cached_property
     def scheduler(self) -> Scheduler:
         """What Quorate's own functions take: its client, its hooks, its tasks."""
-        return Scheduler()
+        from ..worker import CeleryScheduler
+
+        return CeleryScheduler(self)
 
     def __quorate_scheduler__(self, module: str) -> Scheduler:
         from ..worker import equip
@@ -122,7 +129,7 @@ class Celery:
 
     @property
     def timezone(self) -> tzinfo:
-        """In which times without a zone are meant."""
+        """The time zone of `crontab` and of `now()`."""
         name = self.zone_name
         return datetime.now().astimezone().tzinfo or UTC if name is None else ZoneInfo(name)
 
@@ -136,10 +143,10 @@ class Celery:
         return datetime.now(self.timezone)
 
     def aware(self, moment: datetime | str) -> datetime:
-        """With the time zone that is meant."""
+        """A naive `eta` or `expires` is UTC, as in Celery, whatever `timezone` says."""
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment)
-        return moment if moment.tzinfo is not None else moment.replace(tzinfo=self.timezone)
+        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
     def seconds_until(self, moment: datetime | str) -> float:
         return (self.aware(moment) - datetime.now(UTC)).total_seconds()
@@ -179,7 +186,7 @@ class Celery:
         return self._tasks
 
     @property
-    def current_task(self) -> Task | None:
+    def current_task(self) -> BaseTask | None:
         found = current()
         return found[0] if found else None
 
@@ -342,10 +349,11 @@ def _import_views() -> None:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
-    """The module, if there is one; what it raises is told."""
-    if related_name is None:
-        importlib.import_module(package)
-        return
-    importlib.import_module(package)
-    if find_spec(f"{package}.{related_name}") is not None:
-        importlib.import_module(f"{package}.{related_name}")
+    """As in Celery, a package or module that does not exist is skipped. An import that fails inside
+    an existing module is an error."""
+    name = package if related_name is None else f"{package}.{related_name}"
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if related_name is None or not f"{name}.".startswith(f"{error.name}."):
+            raise

@@ -37,7 +37,8 @@ from .first_process import begin_anew, leave_first_place, say_left
 
 if TYPE_CHECKING:
     from ...app import Scheduler
-    from ...application.worker_defaults import WorkerDefaults
+    from ...application.worker_defaults import WorkerDefaults, WorkerFlags
+    from ...executors.fork_server import ForkServer
     from ...worker import Worker
 
 logger = logging.getLogger("quorate.worker")
@@ -191,12 +192,9 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
     from ...worker.bound import RISKS, unconfined, what_strangers_may
 
-    _tell_application(args)
-    app = load_app(args.app) if args.app else None
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
-    if app is not None and nodes:
-        app.use_nodes(nodes)
-
+    app = _application(args, nodes)
+    forks = app is not None and app._prepare_worker(_flags(args, queues))
     said = _said(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)
@@ -241,7 +239,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         except ValueError as error:
             raise UsageError(str(error)) from error
         metrics.serve(args.metrics, worker)
-        worker.restarts = True
+        worker.restarts, worker.fork_server = True, fork_server
         worker.on_hurry = partial(_end_in_time, worker)
         for sentence in what_strangers_may([worker, *worker.beside]):
             logger.info("%s", sentence)
@@ -257,6 +255,8 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
 
     gc.collect()
     gc.freeze()  # what was imported stays: looking through it again and again costs every job
+    # A forked process would bring open files and connections into the sandbox.
+    fork_server = _fork_server() if forks and said.processes and not args.sandbox else None
     try:
         _run_fast(main())
     except WorkerAborted as error:
@@ -271,11 +271,28 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     return 0
 
 
-def _tell_application(args: argparse.Namespace) -> None:
-    """Its jobs submit others, and wait for them."""
+def _application(args: argparse.Namespace, nodes: str | None) -> Scheduler | None:
+    """Loads it with the worker's settings, because its jobs submit others and wait for them."""
     for name in ("large_outputs", "release"):
         if value := getattr(args, name):
             os.environ[f"QUORATE_{name.upper()}"] = value
+    app = load_app(args.app) if args.app else None
+    if app is not None and nodes:
+        app.use_nodes(nodes)
+    return app
+
+
+def _flags(args: argparse.Namespace, queues: list[str] | None) -> WorkerFlags:
+    from ...application.worker_defaults import WorkerFlags
+
+    return WorkerFlags(name=args.name, queues=queues, slots=args.slots, processes=args.processes)
+
+
+def _fork_server() -> ForkServer:
+    from ...executors.fork_server import ForkServer
+    from ...executors.process_child import serve
+
+    return ForkServer(serve)
 
 
 def _said(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults:

@@ -1,0 +1,16 @@
+"""Programs import these functions from `celery._state`, although that module is private."""
+
+from __future__ import annotations
+
+from .app import current_application as get_current_app
+from .app.task import Task
+from .request import current
+
+
+def get_current_task() -> Task | None:
+    """The task that runs in this thread."""
+    found = current()
+    return found[0] if found else None
+
+
+__all__ = ["get_current_app", "get_current_task"]

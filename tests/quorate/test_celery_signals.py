@@ -1,0 +1,130 @@
+"""One program runs on Celery's own worker and on each of the three ways to start Quorate's worker.
+Its receivers must see the same signals, in the same order and the same processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quorate import SyncClient
+
+pytestmark = pytest.mark.e2e
+PROJECT = "celery_signals_project"
+SECONDS = 90  # that nothing needs
+WORKERS = {
+    "celery": ["celery", "-A", PROJECT, "worker", "--without-mingle", "--without-gossip"],
+    "celery-line": ["quorate.celery", "-A", PROJECT, "worker"],
+    "quorate-worker": ["quorate", "worker", f"{PROJECT}:app"],
+    "manage-py": ["django", "quorate_worker", f"--settings={PROJECT}"],
+}
+START = [
+    *("celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger"),
+    "celeryd_after_setup",
+]
+
+
+class Site:
+    """A folder in which the program's processes run."""
+
+    def __init__(self, folder: Path, node: str) -> None:
+        self.folder = folder
+        self.processes: list[subprocess.Popen[bytes]] = []
+        path = os.pathsep.join(map(str, (Path(__file__).parent, Path(__file__).parents[2])))
+        self.env = {**os.environ, "PYTHONPATH": path, "QUORATE_NODES": node, "QUEUE": folder.name}
+        self.env.pop("DJANGO_SETTINGS_MODULE", None)
+        (folder / "broker").mkdir()
+        (folder / "events").touch()
+
+    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen([sys.executable, *arguments], cwd=self.folder, env=self.env)
+        self.processes.append(process)
+        return process
+
+    def run(self, code: str) -> None:
+        assert self.start("-c", f"from {PROJECT} import *\n{code}").wait(SECONDS) == 0
+
+    def events(self, *names: str) -> list[dict[str, Any]]:
+        lines = (self.folder / "events").read_text().split("\n")[:-1]
+        return [each for each in map(json.loads, lines) if each["event"] in names]
+
+    def wait_for(self, name: str) -> None:
+        until(lambda: self.events(name))
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+@pytest.fixture
+def site(tmp_path: Path, quorate_node: str) -> Iterator[Site]:
+    made = Site(tmp_path, quorate_node)
+    yield made
+    for name in ("never", "stopping"):
+        (tmp_path / name).touch()
+    for process in made.processes:
+        process.terminate()
+    for process in made.processes:
+        process.wait(SECONDS)
+    with SyncClient(quorate_node) as client:
+        for schedule in client.schedules.list():
+            if schedule.schedule_id.startswith("signals:"):
+                client.schedules.delete(schedule.schedule_id)
+
+
+@pytest.mark.parametrize("way", WORKERS)
+def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
+    pytest.importorskip({"celery": "celery", "manage-py": "django"}.get(way, "quorate"))
+    has_beat = way.startswith("celery")
+    if way == "celery":
+        site.env["CELERY_IS_REAL"] = "1"
+    if has_beat:
+        site.env["BEAT"] = "1"
+        site.start("-m", *WORKERS[way][:3], "beat")
+    worker = site.start("-m", *WORKERS[way])
+    site.wait_for("worker_ready")
+    assert site.start("-m", PROJECT, *["everything"] * has_beat).wait(SECONDS) == 0
+    worker.terminate()
+    (site.folder / "stopping").touch()
+    assert worker.wait(SECONDS) == 0
+
+    assert site.events("released stopping")
+    own = [*START, "worker_ready", "worker_shutdown"]
+    seen = [each for each in site.events(*own) if each["pid"] == worker.pid]
+    assert [each["event"] for each in seen] == own
+    assert [each["pid"] for each in site.events("worker_init")] == [worker.pid]
+    assert [each["concurrency"] for each in site.events("slots")] == [3]
+    children = {each["pid"] for each in site.events("worker_process_init")}
+    notes = site.events("note")
+    assert worker.pid not in children
+    assert len({each["pid"] for each in notes} & children) == len(notes)
+    values = ["Fraction(1, 3)", "'naive'", *["'asked'"] * has_beat]
+    assert [each["value"] for each in notes] == values
+    for each in notes:
+        assert each["seen"] == ["celeryd_init", "worker_init", "worker_process_init"]
+        assert each["memory"] == 10**9
+    published = site.events("published")
+    sent = sorted(each["task"] for each in published if each["task"] != "tick")
+    assert sent == ["hold"] * (1 + has_beat) + ["note"] * len(notes)
+    if not has_beat:
+        return
+    ticks = site.events("tick")
+    assert len({each["id"] for each in ticks}) == len(ticks) >= 2
+    sources = {each["id"]: each["source"] for each in published}
+    assert all(each["stamp"] == each["id"] and sources[each["id"]] == "beat" for each in ticks)
+    (inspected,) = site.events("inspected")
+    assert {"ok": "pong"} in inspected["ping"] and inspected["held"]
+    revoked = site.events("revoked")[0]
+    assert [revoked[name] for name in ("id", "task", "terminated", "expired")] == [
+        *("terminated", "hold", True, False)
+    ]
