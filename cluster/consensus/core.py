@@ -27,7 +27,7 @@ from .interface import (
     Role,
     RoleCallback,
 )
-from .library import now
+from .library import now, uniform
 from .log.journal import Journal
 from .log.segments import Batch
 from .log.space import Space
@@ -58,6 +58,9 @@ from .snapshots.store import SnapshotStore
 logger = logging.getLogger("quorate.consensus.core")
 
 INTAKE_MAX = 512
+DEFERRED_S = (0.015, 0.03)
+DEFERRED_ENTRIES_MAX = 64
+DEFERRED_BYTES_MAX = 16 << 10  # of one message; larger entries gain nothing by waiting
 MOVES_LOG = (Append, AppendReply)
 
 
@@ -95,6 +98,7 @@ class Core:
         self._last_run = now()
         self._will_tick = False  # later in this run
         self._is_quiet = False  # nothing is under way but entries on their way to a majority
+        self._deferred_until = 0.0  # when a follower applies what it has deferred; 0: nothing is
         members = members or first_members((config.node_id, *config.peers))
         self.roster = Roster(config.node_id, members, applied)
         journal.watch(self.roster)
@@ -183,9 +187,30 @@ class Core:
             self.announcer.look()
         else:
             self.journal.kick()
+            if self._may_defer(event):
+                return
             self.applier.apply(engine.commit_index)
         if engine.applied_index < engine.commit_index:
             self.run_soon()
+
+    def _may_defer(self, event: Received) -> bool:
+        """Whether this follower leaves the committed entries for later.
+
+        While small entries keep arriving, a follower only stores and acknowledges them. It applies
+        a few dozen in one go, which takes less than half the CPU time, because the code is then in
+        the processor's caches. Any other message ends the wait, and so does a full run, which
+        every linearizable read causes. A leader that has no next entry announces the commit."""
+        engine, deadline = self.engine, self._deferred_until
+        self._deferred_until = 0.0
+        if not 0 < len(event.blob) <= DEFERRED_BYTES_MAX or self.applier.is_midway:
+            return False
+        if not 0 < self.acceptor.leader_commit - engine.applied_index <= DEFERRED_ENTRIES_MAX:
+            return False
+        if deadline and self._last_run >= deadline:
+            return False
+        # The followers' deadlines differ, so that one of them is free to acknowledge.
+        self._deferred_until = deadline or self._last_run + uniform(*DEFERRED_S)
+        return True
 
     def _do(self, work: Callable[..., None], *arguments: object) -> None:
         if self.halted:
@@ -201,6 +226,7 @@ class Core:
 
     def _run(self) -> None:
         self._note_stall()
+        self._deferred_until = 0.0
         self.space.look()
         self.counters.runs += 1
         self.membership.consider()  # before acks are counted, as they are by the voters of now
@@ -298,7 +324,10 @@ class Core:
         return engine.is_leader and engine.applied_index >= engine.noop_index()
 
     def known_commit_index(self) -> int:
-        """What a node that lacks a snapshot has yet to reach counts too."""
+        """What a node that lacks a snapshot has yet to reach counts too. Entries that a follower
+        defers do not count yet, so that a busy follower does not appear to lag."""
+        if self._deferred_until:
+            return self.engine.applied_index
         return max(self.engine.commit_index, self.acceptor.leader_commit)
 
     def appliable(self) -> int:

@@ -99,7 +99,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
         yield from _fire_due(state, effects)
     apply_one = _apply_known if state.level < HIGHEST_LEVEL else _apply_one
     tables, undo_log = state.tables, state.tables.undo_log
-    results: list[Result] = []
+    results = state.results = list[Result]()
     ended, ready = effects.jobs_finished, effects.jobs_ready
     for command in batch.commands:
         ended_before, ready_before = len(ended), len(ready)
@@ -124,7 +124,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
 def _end_batch(state: State, effects: Effects) -> None:
     """What holds for one batch only is over."""
     state.new_jobs, state.submitted = NO_JOBS, None
-    state.next_jobs = []
+    state.next_jobs, state.results = [], []
     if state.slotless_ms:
         state.slotless_ms = {}
     job_keys = state.tables.job_keys

@@ -26,6 +26,7 @@ from cluster.machine.jobs.commands import (
     AssignMany,
     AssignNew,
     AssignRun,
+    AssignSubmitted,
     CancelJobs,
     CompleteJobs,
     CompleteMany,

@@ -14,7 +14,7 @@ from cluster.machine.jobs.keys.unique import release_unique
 from cluster.machine.jobs.spending import with_spent
 from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
 from cluster.machine.limits.breakers import stop_trying
-from cluster.machine.results import Submitted
+from cluster.machine.results import Result, Submitted
 from cluster.machine.tables import Block, Job, Slice, Tables, Totals, new_row
 from cluster.machine.time.leaps import Leap
 from cluster.machine.time.wheel import DUE, Timers
@@ -58,6 +58,7 @@ class State:
         self.leaps: tuple[Leap, ...] = ()
         self.astray: dict[str, None] = {}  # schedules whose next occurrence is to be found anew
         self.submitted: Submitted | None = None  # only inside a batch: its last submission
+        self.results: list[Result] = []  # only inside a batch: of the commands applied so far
         self.new_jobs = NO_JOBS  # only inside a batch: of its last submission, not assigned so far
         # Only inside a command, until `overlap.settle`:
         self.runs_ended: list[Job] = []  # of schedules

@@ -483,6 +483,8 @@ def _commands_of(state: State, m: Move) -> Iterator[c.Command]:
         yield AssignNext(_worker(state, m.a), m.c % 3)
     if isinstance(command, c.SubmitJobs | c.SubmitMixed) and m.c % 2:
         yield c.AssignNew(_worker(state, m.d), m.b % 5)
+    elif isinstance(command, c.SubmitJobs) and m.d % 3 == 1:
+        yield c.AssignSubmitted(_worker(state, m.a), [1 + m.b % 3, 1, m.d % 5])
     if isinstance(command, c.FireSchedule | c.TriggerSchedule) and m.c % 2:
         yield c.AssignRun(_worker(state, m.d), command.schedule_id)
 

@@ -155,6 +155,7 @@ SAMPLES: list[Command] = [
     c.ReplanSchedule("s", 1, 2, 3, 4, "tzdata", [MISSED]),
     c.SetReleases("tzdata 2026.6"),
     c.AssignNew(1, 2),
+    c.AssignSubmitted(1, [2, 1]),
     c.AssignRun(1, "s"),
     c.SubmitMixed([c.MixedGroup(SPEC, [b"x", b""], 1, 2, 3, priorities=b"\1\2")], "k", 9, 5),
     c.AssignMany([1, 2], [1, 2], [3, 4, 5]),

@@ -19,7 +19,7 @@ from cluster.actors.workers.completions import Report
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import cancelled_since
-from cluster.machine.commands import AssignNew, AssignRun, JobGroup, MixedGroup
+from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.jobs.links.requests import AssignNext
 from cluster.machine.jobs.storage.slices import SLICE_JOBS_MIN
 from cluster.machine.levels import COMMAND_LEVELS
@@ -28,6 +28,7 @@ from cluster.machine.results import Given, Result
 from cluster.raft_state import RaftState
 
 LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
+SHARED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
 TAKERS_MAX = 64  # of one submission; of a batch for more workers the dispatcher deals the rest
 
 
@@ -74,6 +75,30 @@ class ImmediateDispatch:
                 break
         return parts
 
+    @property
+    def shares_assignments(self) -> bool:
+        """Whether every member can read the commands of `parts_of_singles`."""
+        return self._raft.feature_level >= SHARED_LEVEL
+
+    def parts_of_singles(self, groups: Sequence[JobGroup]) -> list[Part]:
+        """Like `parts`, for consecutive submissions of one job each. A worker gets all of its jobs
+        through one command, and therefore in one frame."""
+        if not self._dispatcher.is_settled:
+            return []
+        chosen: dict[Session, list[int]] = {}
+        reserved = 0
+        for position, group in enumerate(groups):
+            for session, _ in self._takers(group, reserved):
+                session.credit -= 1
+                reserved += 1
+                chosen.setdefault(session, []).append(position)
+        parts: list[Part] = []
+        for session, positions in chosen.items():
+            own = len(groups) + len(parts)
+            command = AssignSubmitted(session.worker_id, [own - each for each in positions])
+            parts.append((command, _Taking(self, session, len(positions))))
+        return parts
+
     def parts_of_calls(self, groups: Sequence[JobGroup]) -> list[Part]:
         """As `parts`, for jobs that functions call: these stand between other things that are said
         of functions."""
@@ -117,11 +142,13 @@ class ImmediateDispatch:
                 parts.append((command, _Taking(self, session, count)))
         return parts
 
-    def _takers(self, group: JobGroup) -> list[Taker]:
-        """Workers with room for jobs that are due and that no other comes before."""
+    def _takers(self, group: JobGroup, reserved: int = 0) -> list[Taker]:
+        """Workers with room for jobs that are due and that no other comes before. `reserved` jobs
+        have been given a worker already and are not counted in `under_way` yet."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        if group.waits or not self._ready.starts_at_once(queue, name, self.under_way + count):
+        starting = self.under_way + reserved + count
+        if group.waits or not self._ready.starts_at_once(queue, name, starting):
             return []
         likes = capacity.stakes.prefer_new(group) if capacity.is_mixed else None
         return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, likes)

@@ -17,6 +17,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
 from cluster.actors.proposals.request_marks import REQUEST_MARK
 from cluster.actors.proposals.signing import SIGNER, signed
 from cluster.actors.services import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
@@ -107,6 +108,8 @@ class Proposer:
         self._next_pump: asyncio.Handle | None = None
         self._last_pump = 0.0
         self._tick_wanted = False
+        self._delay = CommitDelay()
+        self._last_commit = 0.0
         self._expiry: asyncio.TimerHandle | None = None
         self.batches_total = 0
         self.committed_batch = 0  # the newest that this leader got into the log, counted as above
@@ -188,6 +191,12 @@ class Proposer:
             loop = asyncio.get_running_loop()
             self._expiry = loop.call_later(QUEUE_WAIT_S, self._expire)
 
+    def count_submission(self) -> None:
+        """A client's submission has joined the commands that wait. See `commit_delay`."""
+        if self._delay.arrived() and self._next_pump is not None and not self._in_flight:
+            self._next_pump.cancel()
+            self._next_pump = asyncio.get_running_loop().call_soon(self._pump)
+
     def tick(self) -> None:
         """Let time pass in the log: the next batch goes even when there is no command."""
         self._tick_wanted = True
@@ -209,6 +218,8 @@ class Proposer:
         loop = asyncio.get_running_loop()
         if self._in_flight:
             self._next_pump = loop.call_at(self._last_pump + PATIENCE_S, self._pump)
+        elif self._delay.is_on:
+            self._next_pump = loop.call_at(self._last_commit + DELAY_S, self._pump)
         else:
             self._next_pump = loop.call_soon(self._pump)
 
@@ -224,6 +235,7 @@ class Proposer:
         if self.overload.note(waited_s, now_s):
             log.warning("a command waited for %.1f s: %s", waited_s, STAGES[self.overload.stage])
         raws, callers = self._gather()
+        submissions = self._delay.take()
         self._in_flight += 1
         self.batches_total += 1
         number = self.batches_total
@@ -236,6 +248,9 @@ class Proposer:
                 self._next_pump = None
             if outcome is ProposalOutcome.APPLIED and _is_of_leader(results):
                 self.committed_batch = number
+                if submissions and not self._in_flight:
+                    self._last_commit = asyncio.get_running_loop().time()
+                    self._delay.committed(submissions)
             self._answer_callers(callers, outcome, results)
             if self._queue or self._tick_wanted:
                 self._wake()

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.proposals.proposer import Awaited, Part, Proposer
+from cluster.actors.proposals.proposer import Awaited, LateCommands, Part, Proposer
+from cluster.actors.proposals.request_marks import REQUEST_MARK
 from cluster.actors.services import NotLeader, Overloaded
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
 from cluster.machine.durable.records import AdvanceFunctions
@@ -37,6 +38,14 @@ def may_gather(group: JobGroup) -> bool:
     return is_plain and len(group.payloads) <= FEW_JOBS
 
 
+def _is_single(command: SubmitJobs) -> bool:
+    """Whether the command submits exactly one job, and that job has no unique key."""
+    if len(command.groups) != 1:
+        return False
+    group = command.groups[0]
+    return len(group.payloads) == 1 and type(group) is JobGroup and group.unique_keys is None
+
+
 class Submissions:
     """All submissions on their way to the proposer."""
 
@@ -44,6 +53,7 @@ class Submissions:
         self._proposer = proposer
         self._immediate = immediate
         self._open: _Gathered | None = None
+        self._singles: _Singles | None = None
         self.waiting_bytes = 0
 
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
@@ -53,12 +63,27 @@ class Submissions:
             group = self._proposer.sealer.group(group)
         gathered = self._open
         if gathered is None or gathered.is_closed:
-            if self.waiting_bytes >= WAITING_BYTES_MAX:
-                raise Overloaded("too many submissions wait")
             gathered = _Gathered(self)
-            self._proposer.propose_late(gathered)
+            self._enqueue(gathered)
             self._open = gathered
+        self._proposer.count_submission()
         return gathered.add(group)
+
+    def _enqueue(self, late: LateCommands) -> None:
+        if self.waiting_bytes >= WAITING_BYTES_MAX:
+            raise Overloaded("too many submissions wait")
+        self._proposer.propose_late(late)
+
+    def _submit_single(self, command: SubmitJobs) -> asyncio.Future[Result]:
+        if self._proposer.sealer.is_on:
+            command = cast(SubmitJobs, self._proposer.sealer.command(command))
+        singles = self._singles
+        if singles is None or singles.is_closed:
+            singles = _Singles(self, self._immediate)
+            self._enqueue(singles)
+            self._singles = singles
+        self._proposer.count_submission()
+        return singles.add(command)
 
     def submit_alone(
         self,
@@ -68,6 +93,10 @@ class Submissions:
         """A command of its own, with the keys and notes of its jobs behind it, and the steps with
         which its only job begins. Raises as `Proposer.propose`, so does the future. Who has keys is
         left to the dispatcher, which counts by them."""
+        if not beside and type(command) is SubmitJobs and _is_single(command):
+            # The record of a marked request has to stand directly before the request's command.
+            if self._immediate.shares_assignments and REQUEST_MARK.get() is None:
+                return self._submit_single(command)
         said: list[Part] = [(each, None) for each in beside]
         if any(isinstance(each, KeyCommand) for each in beside):
             return self._propose(command, said)
@@ -156,6 +185,50 @@ class _Gathered:
             if not future.done():
                 future.set_exception(error)
                 future.exception()  # whoever gave up waiting must not cause a warning
+
+    def _leave(self) -> None:
+        self.is_closed = True
+        self._home.waiting_bytes -= self._bytes
+        self._bytes = 0
+
+
+class _Singles:
+    """Submissions of one job each that wait for the same log entry.
+
+    Each keeps its own command, because each has its own idempotency key. They share the commands
+    that assign their jobs, and the workers are chosen when the entry is built."""
+
+    __slots__ = ("_bytes", "_groups", "_home", "_immediate", "_parts", "is_closed")
+
+    def __init__(self, home: Submissions, immediate: ImmediateDispatch) -> None:
+        self._home = home
+        self._immediate = immediate
+        self._parts: list[Part] = []
+        self._groups: list[JobGroup] = []
+        self._bytes = 0
+        self.is_closed = False
+
+    def add(self, command: SubmitJobs) -> asyncio.Future[Result]:
+        caller: Awaited[Result] = Awaited()
+        group = command.groups[0]
+        self._parts.append((command, caller))
+        self._groups.append(group)
+        size = len(group.payloads[0])
+        self._bytes += size
+        self._home.waiting_bytes += size
+        if len(self._parts) >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+            self.is_closed = True
+        return caller.future
+
+    def parts(self) -> list[Part]:
+        self._leave()
+        return self._parts + self._immediate.parts_of_singles(self._groups)
+
+    def failed(self, error: Exception) -> None:
+        self._leave()
+        for _, caller in self._parts:
+            assert caller is not None
+            caller.failed(error)
 
     def _leave(self) -> None:
         self.is_closed = True

@@ -43,5 +43,6 @@ BROUGHT: dict[int, str] = {
     "behind; 10,000 tenants; rules, hooks, check-ins, channels and questions are encrypted; "
     "secrets bound to tasks; declared task options; events are delivered once and kept for the "
     "functions that are entitled to them; fencing tokens grow through restores; durable functions "
-    "have mailboxes, clean-up steps and a larger limit for results on disk",
+    "have mailboxes, clean-up steps and a larger limit for results on disk; AssignSubmitted: "
+    "single jobs share their assignment",
 }

@@ -84,6 +84,16 @@ class AssignNew(Struct, array_like=True, frozen=True, gc=False, tag=25):
     count: Count
 
 
+class AssignSubmitted(Struct, array_like=True, frozen=True, gc=False, tag=32):
+    """Assigns the jobs of several earlier submissions in the same log entry to one worker.
+
+    Each offset names a submission: 1 is the command directly before this one. A submission that
+    created no job, such as a repeated request, is skipped."""
+
+    worker_id: int
+    offsets: list[Count]
+
+
 class AssignRun(Struct, array_like=True, frozen=True, gc=False, tag=60):
     """Give a worker the run that the schedule began in this batch, whose id nobody knows before it
     is there."""

@@ -15,6 +15,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
     AssignNew,
+    AssignSubmitted,
     Batch,
     BeginLife,
     CancelJobs,
@@ -54,7 +55,11 @@ def submit(rig: Rig, *groups: JobGroup) -> asyncio.Future[Result]:
 
 
 def assigned_anew(rig: Rig) -> list[tuple[int, int]]:
-    return [(c.worker_id, c.count) for c in rig.log.commands() if isinstance(c, AssignNew)]
+    return [
+        (c.worker_id, c.count if isinstance(c, AssignNew) else len(c.offsets))
+        for c in rig.log.commands()
+        if isinstance(c, AssignNew | AssignSubmitted)
+    ]
 
 
 def assigned_later(rig: Rig) -> list[int]:
@@ -197,15 +202,15 @@ async def test_a_pair_shares_an_entry_however_full_it_is(monkeypatch: pytest.Mon
     monkeypatch.setattr(proposer_module, "BATCH_COMMANDS_MAX", 1)
     monkeypatch.setattr(proposer_module, "BATCH_BYTES_TARGET", 1)
     rig.log.held = True
-    answers = [submit(rig, work()) for _ in range(3)]
+    answers = [submit(rig, work(2)) for _ in range(3)]
     while rig.log.pending or rig.proposer.queued:
         await asyncio.sleep(0)
         rig.log.commit()
-    assert [await answer for answer in answers] == [Submitted(n, 1) for n in (1, 2, 3)]
+    assert [await answer for answer in answers] == [Submitted(n, 2) for n in (1, 3, 5)]
     for entry in rig.log.entries:
         kinds = [type(command) for command in decode_batch(entry).commands]
         assert kinds.count(SubmitJobs) == kinds.count(AssignNew) <= 1
-    assert sink.ids() == [1, 2, 3]
+    assert sink.ids() == [1, 2, 3, 4, 5, 6]
 
 
 @virtual
@@ -385,7 +390,7 @@ async def test_limits_that_leave_room_cost_no_second_entry() -> None:
     await rig.proposer.propose(SetLimit("task", "work", "", None, rate_of(600, 60_000, 100)))
     await asyncio.gather(*(submit(rig, work()) for _ in range(5)))
     await asyncio.sleep(0.1)
-    assert assigned_anew(rig) == [(worker_id, 1)] * 4
+    assert assigned_anew(rig) == [(worker_id, 4)]
     assert rig.raft.state.tables.queues["default"].running == 4 and assigned_later(rig) == []
     assert rig.credit(worker_id) == 4
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from consensus_net import Net, NetNode
 
+from cluster.consensus import core as core_module
 from cluster.consensus.core import Core
 from cluster.consensus.members import incarnation
 
@@ -86,6 +87,7 @@ def test_short_runs_come_to_the_same_as_whole_ones(
 
     monkeypatch.setattr(incarnation, "token", bytes)  # which messages tell
     monkeypatch.setattr(Core, "is_moved_on", counted)
+    monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.
     told = []
     for folder in ("short", "whole"):
         net = NamedNet(monkeypatch, tmp_path / folder)
@@ -97,3 +99,63 @@ def test_short_runs_come_to_the_same_as_whole_ones(
     assert short > STEPS / 10
     for step, (one, other) in enumerate(zip(*told, strict=True)):
         assert one == other, f"after step {step}"
+
+
+def stream(net: Net, count: int, size: int = 1) -> list[bytes]:
+    """The leader `a` commits entries with follower `b`. Each append carries the commit index of
+    the one before, and the leader's announcements are lost."""
+    entries = [b"%0*d" % (size, number) for number in range(count)]
+    leader = net["a"].core
+    leader.announcer._later = lambda work: None
+    for entry in entries:
+        leader.propose(entry, lambda outcome, result: None)
+        net["a"].disk.finish()
+        net.deliver("ab")
+        net["b"].disk.finish()
+        net.deliver("ba")
+    assert net["a"].applied[-count:] == entries
+    return entries
+
+
+@pytest.fixture
+def net(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Net:
+    net = NamedNet(monkeypatch, tmp_path)
+    net.elect("a")
+    for node in net.nodes.values():
+        node.core.run()
+    return net
+
+
+def test_a_busy_follower_applies_later_and_does_not_appear_to_lag(net: Net) -> None:
+    follower = net["b"]
+    entries = stream(net, 10)
+    assert follower.applied == []
+    assert follower.core.known_commit_index() == follower.core.engine.applied_index
+    net["a"].core.replicator.send(heartbeat=False, announce=True)
+    net.deliver("ab")
+    assert follower.applied == entries
+    assert follower.core.known_commit_index() == net["a"].commit
+
+
+def test_a_follower_defers_only_for_a_short_time(net: Net) -> None:
+    entries = stream(net, 5)
+    net.now += max(core_module.DEFERRED_S)
+    stream(net, 1)
+    assert net["b"].applied == entries
+
+
+def test_a_follower_defers_only_a_limited_number_of_entries(net: Net) -> None:
+    count = 3 * core_module.DEFERRED_ENTRIES_MAX
+    stream(net, count)
+    assert len(net["b"].applied) >= count - 1 - core_module.DEFERRED_ENTRIES_MAX
+
+
+def test_a_follower_applies_large_entries_at_once(net: Net) -> None:
+    entries = stream(net, 3, core_module.DEFERRED_BYTES_MAX)
+    assert net["b"].applied == entries[:-1]
+
+
+def test_a_full_run_applies_what_was_deferred(net: Net) -> None:
+    entries = stream(net, 5)
+    net["b"].core.run()
+    assert net["b"].applied == entries[:-1]

@@ -211,6 +211,8 @@ class ReadyQueues:
                 self._lane(key).add_all(priority, some)
             return
         for entry in entries:
+            if type(entry) is Job and entry.state != READY:
+                continue  # The log entry that created the job has assigned it, too.
             kind = entry.kind
             if keyed and self._add_keyed(entry, keyed):
                 continue
@@ -322,7 +324,7 @@ class ReadyQueues:
         for kind, run in groupby(jobs, key=kind_of):
             some = list(run)
             lane, gone = self._lanes.get(kind.lane), len(some) * times
-            if lane is not None:
+            if lane:
                 lane.trim(kind.spec.priority, gone)
             if self._keyed and (keyed := self._keyed.get(kind.lane)) is not None:
                 keyed.trim(kind.spec.priority, gone)

@@ -1,0 +1,147 @@
+"""Submissions of one job each share their assignment, and their clients share log entries."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from actor_rig import Rig, virtual
+from test_immediate import free_worker, leading, work
+
+from cluster.actors.proposals.commit_delay import CLIENTS_MIN, DELAY_S
+from cluster.actors.services import NotLeader
+from cluster.machine.commands import (
+    AssignNew,
+    AssignSubmitted,
+    SetLimit,
+    SubmitJobs,
+    decode_batch,
+)
+from cluster.machine.levels import COMMAND_LEVELS
+from cluster.machine.model import WorkerSpec
+from cluster.machine.results import Rejected, Result, Submitted
+
+
+def single(rig: Rig, key: str, name: str = "work", fingerprint: int = 0) -> asyncio.Future[Result]:
+    return rig.submissions.submit_alone(SubmitJobs([work(name=name)], key, fingerprint, 60_000))
+
+
+def last_entry(rig: Rig) -> list[type]:
+    return [type(command) for command in decode_batch(rig.log.entries[-1]).commands]
+
+
+@virtual
+async def test_single_jobs_share_one_assignment() -> None:
+    rig = await leading()
+    worker_id, sink = await free_worker(rig, 10)
+    results = await asyncio.gather(*(single(rig, f"k{number}") for number in range(3)))
+    assert results == [Submitted(1, 1), Submitted(2, 1), Submitted(3, 1)]
+    assert last_entry(rig) == [SubmitJobs, SubmitJobs, SubmitJobs, AssignSubmitted]
+    assert (sink.ids(), rig.credit(worker_id), rig.immediate.under_way) == ([1, 2, 3], 7, 0)
+
+
+@virtual
+async def test_a_repeated_request_does_not_shift_jobs_to_the_wrong_worker() -> None:
+    rig = await leading()
+    mailer, mails = await free_worker(rig, 5, WorkerSpec("m", 5, ("default",), ("mail",)))
+    biller, bills = await free_worker(rig, 5, WorkerSpec("b", 5, ("default",), ("bill",)))
+    results = await asyncio.gather(
+        single(rig, "a", "mail"),
+        single(rig, "a", "mail"),
+        single(rig, "a", "mail", fingerprint=1),
+        single(rig, "b", "bill"),
+        single(rig, "c", "mail"),
+    )
+    assert results[1:3] == [Submitted(1, 1, replayed=True), Rejected.KEY_MISMATCH]
+    await asyncio.sleep(0.1)
+    assert (mails.ids(), bills.ids()) == ([1, 3], [2])
+    assert (rig.credit(mailer), rig.credit(biller)) == (3, 4)
+
+
+@virtual
+async def test_jobs_beyond_the_credit_wait_in_order() -> None:
+    rig = await leading()
+    worker_id, sink = await free_worker(rig, 2)
+    await asyncio.gather(*(single(rig, f"k{number}") for number in range(4)))
+    assert sink.ids() == [1, 2]
+    rig.registry.grant(worker_id, 5)
+    await asyncio.sleep(0.1)
+    assert (sink.ids(), rig.credit(worker_id)) == ([1, 2, 3, 4], 3)
+
+
+@virtual
+async def test_a_concurrency_limit_counts_all_jobs_of_the_entry() -> None:
+    rig = await leading()
+    await rig.proposer.propose(SetLimit("queue", "default", "", 2))
+    worker_id, sink = await free_worker(rig, 10)
+    await asyncio.gather(*(single(rig, f"k{number}") for number in range(4)))
+    await asyncio.sleep(0.1)
+    assert (sink.ids(), rig.credit(worker_id)) == ([1, 2], 8)
+    assert AssignSubmitted(worker_id, [4, 3]) in rig.log.commands()
+
+
+@virtual
+async def test_waiting_submissions_are_refused_when_leadership_ends() -> None:
+    rig = await leading()
+    await rig.stall()
+    waiting = [single(rig, "a"), single(rig, "b")]
+    await rig.resign()
+    for future in waiting:
+        with pytest.raises(NotLeader):
+            await future
+    assert rig.submissions.waiting_bytes == 0
+
+
+@virtual
+async def test_a_cluster_with_older_members_assigns_each_job_by_itself() -> None:
+    rig = Rig(level=COMMAND_LEVELS[AssignSubmitted] - 1)
+    await rig.lead([rig.dispatcher])
+    _, sink = await free_worker(rig, 10)
+    await asyncio.gather(single(rig, "a"), single(rig, "b"))
+    assert last_entry(rig) == [SubmitJobs, AssignNew] * 2
+    assert sink.ids() == [1, 2]
+
+
+async def client(rig: Rig, name: str, jobs: int, start_s: float, pause_s: float) -> None:
+    await asyncio.sleep(start_s)
+    for number in range(jobs):
+        await single(rig, f"{name}{number}")
+        await asyncio.sleep(pause_s)
+
+
+@virtual
+async def test_clients_in_a_loop_end_up_in_the_same_entry() -> None:
+    rig = await leading()
+    before, pause_s = len(rig.log.entries), DELAY_S / 4
+    await asyncio.gather(*(client(rig, f"c{n}.", 50, n * pause_s, pause_s) for n in range(8)))
+    assert len(rig.log.entries) - before < 55
+
+
+@virtual
+async def test_few_clients_never_wait_for_each_other() -> None:
+    rig = await leading()
+    rig.log.held = True
+    first = [single(rig, f"k{number}") for number in range(CLIENTS_MIN - 2)]
+    await asyncio.sleep(0)
+    single(rig, "next")
+    rig.log.commit()
+    await asyncio.gather(*first)
+    await asyncio.sleep(0)
+    assert len(rig.log.pending) == 1
+
+
+@virtual
+async def test_the_delay_becomes_rare_if_clients_do_not_come_back() -> None:
+    rig = await leading()
+    rig.log.held, delayed = True, 0
+    single(rig, "first")
+    await asyncio.sleep(0)
+    for round_ in range(100):
+        for number in range(CLIENTS_MIN):
+            single(rig, f"{round_}.{number}")
+        rig.log.commit()
+        await asyncio.sleep(DELAY_S / 2)
+        delayed += not rig.log.pending
+        await asyncio.sleep(DELAY_S)
+        assert len(rig.log.pending) == 1
+    assert 1 <= delayed <= 7
