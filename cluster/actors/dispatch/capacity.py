@@ -225,6 +225,14 @@ class Capacity:
         some, _ = self._free_pools(lane, 1, is_preemptible)
         return _most_free(some)[0] if some and not some[0].is_last else None
 
+    def most_free(self, lane: tuple[str, str]) -> Session | None:
+        """The worker that `takers` would choose for one job of this lane."""
+        pools = self._pools_serving(lane) if self.many is None else ()
+        if len(pools) == 1:
+            return pools[0].first()
+        free, able = self._free_pools(lane, 1)
+        return _most_free(free)[0] if able else None
+
     def patience_ms(self, lane: tuple[str, str], priority: float) -> int:
         """For so long jobs of a lane let later ones go ahead at preemptible workers."""
         if all(pool.is_preemptible for pool in self._pools_serving(lane)):

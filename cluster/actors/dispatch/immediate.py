@@ -88,7 +88,7 @@ class ImmediateDispatch:
         chosen: dict[Session, list[int]] = {}
         reserved = 0
         for position, group in enumerate(groups):
-            for session, _ in self._takers(group, reserved):
+            if (session := self._taker(group, reserved)) is not None:
                 session.credit -= 1
                 reserved += 1
                 chosen.setdefault(session, []).append(position)
@@ -142,13 +142,24 @@ class ImmediateDispatch:
                 parts.append((command, _Taking(self, session, count)))
         return parts
 
-    def _takers(self, group: JobGroup, reserved: int = 0) -> list[Taker]:
-        """Workers with room for jobs that are due and that no other comes before. `reserved` jobs
-        have been given a worker already and are not counted in `under_way` yet."""
+    def _taker(self, group: JobGroup, reserved: int) -> Session | None:
+        """The worker for a single job. `reserved` jobs have been given a worker already, and are
+        not counted in `under_way` yet."""
+        queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
+        if group.waits or not self._ready.starts_at_once(
+            queue, name, self.under_way + reserved + 1
+        ):
+            return None
+        if not capacity.is_mixed:
+            return capacity.most_free((queue, name))
+        takers = capacity.takers(queue, name, 1, 1, 1, capacity.stakes.prefer_new(group))
+        return takers[0].session if takers else None
+
+    def _takers(self, group: JobGroup) -> list[Taker]:
+        """Workers with room for jobs that are due and that no other comes before."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        starting = self.under_way + reserved + count
-        if group.waits or not self._ready.starts_at_once(queue, name, starting):
+        if group.waits or not self._ready.starts_at_once(queue, name, self.under_way + count):
             return []
         likes = capacity.stakes.prefer_new(group) if capacity.is_mixed else None
         return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, likes)

@@ -93,10 +93,10 @@ class Submissions:
         """A command of its own, with the keys and notes of its jobs behind it, and the steps with
         which its only job begins. Raises as `Proposer.propose`, so does the future. Who has keys is
         left to the dispatcher, which counts by them."""
-        if not beside and type(command) is SubmitJobs and _is_single(command):
-            # The record of a marked request has to stand directly before the request's command.
-            if self._immediate.shares_assignments and REQUEST_MARK.get() is None:
-                return self._submit_single(command)
+        # The record of a marked request has to stand directly before the request's own command.
+        may_share = not beside and self._immediate.shares_assignments and not REQUEST_MARK.get()
+        if may_share and type(command) is SubmitJobs and _is_single(command):
+            return self._submit_single(command)
         said: list[Part] = [(each, None) for each in beside]
         if any(isinstance(each, KeyCommand) for each in beside):
             return self._propose(command, said)

@@ -8,6 +8,7 @@ from typing import Any, Generic, Protocol, SupportsIndex, TypeVar, overload
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+FEW = 16
 NO_RUNS: list[tuple[int, int]] = []
 ALL_MADE: dict[int, Any] = {}
 
@@ -86,7 +87,13 @@ class InRuns(list[T], Generic[T]):
         return super().__getitem__(-1)
 
     def alike(self) -> Iterator[tuple[T, int]]:
-        """The first of each run of like facts, and how many they are."""
+        """The first of each run of like facts, and how many they are. A few facts are returned one
+        by one, which is cheaper than comparing them."""
+        if not self.runs and len(self) <= FEW:
+            return zip(super().__iter__(), repeat(1))
+        return self._merged()
+
+    def _merged(self) -> Iterator[tuple[T, int]]:
         for facts, times in self.parts():
             for _, run in groupby(facts, key=self.likeness):
                 first, *others = run

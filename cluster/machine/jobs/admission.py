@@ -58,6 +58,8 @@ class Demand(NamedTuple):
 
     def room(self, tables: Tables, now_ns: int) -> int:
         """How many such jobs may begin."""
+        if not self.limit.rate.count:
+            return self.limit.room(self.running, now_ns, now_ns, self.cost)
         free_ns = tables.starts.free_ns(self.subject, self.limit.rate)
         return self.limit.room(self.running, free_ns, now_ns, self.cost)
 
@@ -116,6 +118,7 @@ class _Admission:
         self._now_ns = state.now_ms * MS_NS
         self._can_stop_all = state.level >= SHARING
         self._knows_free = state.level >= RELAYS
+        self._has_pauses = tables.controls.holds_any
         self._keyed = tables.job_keys.jobs
         self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
         # Where keys limit nothing but how many run, that is looked up without further ado.
@@ -124,12 +127,16 @@ class _Admission:
     def __call__(self, kind: SpecRow, ids: Sequence[int], holders: Sequence[int]) -> Sequence[int]:
         tables, now_ns = self._tables, self._now_ns
         controls = tables.controls
-        if controls.holds(kind.lane) or (self._can_stop_all and controls.stops(kind.lane)):
+        if self._has_pauses and (
+            controls.holds(kind.lane) or (self._can_stop_all and controls.stops(kind.lane))
+        ):
             return ()
         asked = demands(tables, kind.lane) if self._is_limited else []
         if asked and self._is_entered(ids):
             asked = [demand.unrated() for demand in asked]
-        begin, most = ids, min([each.room(tables, now_ns) for each in asked], default=len(ids))
+        begin, most = ids, len(ids)
+        for demand in asked:
+            most = min(most, demand.room(tables, now_ns))
         if self._keyed and not self._keyed.keys().isdisjoint(ids):
             begin = self._take_places(ids, holders, most)
         elif most < len(ids):

@@ -41,7 +41,11 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     tables.count_kind(kind, waiting, count)
     due_ms = now_ms if is_due else group.run_at_ms
     made: list[Job | Block] = []
-    if count < blocks.BLOCK_JOBS_MIN:
+    if count == 1:
+        row = Job(first, kind, group.payloads[0], waiting, now_ms, due_ms)
+        tables.jobs.add(row)
+        made.append(row)
+    elif count < blocks.BLOCK_JOBS_MIN:
         made += _add_rows(state, kind, first, group.payloads, waiting, due_ms)
     else:
         made += _add_pieces(state, kind, first, group.payloads, waiting, due_ms)

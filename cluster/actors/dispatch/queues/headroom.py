@@ -73,7 +73,10 @@ class Room:
         limit = tables.limits.queues.get(lane[0])
         if limit is not None and (limit.sticky_by or limit.fair_by):
             return False
-        return all(self._under(demand)[0] >= count for demand in asked)
+        for demand in asked:  # noqa: SIM110  (a generator would cost as much as the rest)
+            if self._under(demand)[0] < count:
+                return False
+        return True
 
     def of(self, lane: LaneKey, *, is_entered: bool = False) -> int:
         """How many jobs of this queue and name may start now. Rates count the beginnings of

@@ -324,7 +324,7 @@ class ReadyQueues:
         for kind, run in groupby(jobs, key=kind_of):
             some = list(run)
             lane, gone = self._lanes.get(kind.lane), len(some) * times
-            if lane:
+            if lane is not None:
                 lane.trim(kind.spec.priority, gone)
             if self._keyed and (keyed := self._keyed.get(kind.lane)) is not None:
                 keyed.trim(kind.spec.priority, gone)
@@ -426,11 +426,14 @@ class ReadyQueues:
 
     def starts_at_once(self, queue: str, name: str, count: int) -> bool:
         """Whether so many new jobs of this lane come before all others and nothing holds them."""
-        lane = self._lanes.get((queue, name))
-        keyed = self._keyed.get((queue, name)) if self._keyed else None
-        if self._arrivals or any(some is not None and some.head() for some in (lane, keyed)):
+        key = queue, name
+        lane = self._lanes.get(key)
+        keyed = self._keyed.get(key) if self._keyed else None
+        if (lane is not None and lane.head()) or (keyed is not None and keyed.head()):
             return False
-        if self.room is not None and not self.room.has_for_new((queue, name), count):
+        if self._arrivals:
+            return False
+        if self.room is not None and not self.room.has_for_new(key, count):
             return False  # who takes them counts how many may start
         return not self.held_from and self.may_start(queue, name)
 
