@@ -59,11 +59,11 @@ LONE = {
 # Of the same, executed bytecode instructions, and functions that were called: a lone job finds
 # little of them in the caches of a processor.
 LONE_STEPS = {
-    "leader": about(20_566, 0.05),
-    "leader: consensus": about(8_276, 0.05),
-    "leader: functions": about(776, 0.05),
-    "follower": about(10_493, 0.08),
-    "follower: consensus": about(5_128, 0.08),
+    "leader": about(21_376, 0.05),
+    "leader: consensus": about(8_574, 0.05),
+    "leader: functions": about(799, 0.05),
+    "follower": about(10_640, 0.08),
+    "follower: consensus": about(5_362, 0.08),
     "follower: functions": about(379, 0.08),
 }
 
