@@ -85,23 +85,16 @@ class Clients:
             await reader.readexactly(int(length))
 
 
-async def lone(folder: Path, nodes: int, jobs: int, ingest: int, is_run: bool) -> Row:
-    flags = (*STEADY, "--ingest", str(ingest))
-    async with LocalCluster(folder, nodes=nodes, flags=flags) as cluster:
+async def lone(folder: Path, nodes: int, jobs: int, is_run: bool) -> Row:
+    async with LocalCluster(folder, nodes=nodes, flags=STEADY) as cluster:
         leader = await cluster.leader()
-
-        async def are_there() -> bool:
-            text = await cluster.get("/metrics", leader)
-            return not ingest or f"\nquorate_ingest_processes {ingest}" in text
-
-        await cluster.until(are_there, "the ingest processes")
         if is_run:
             await cluster.worker("w1", "bench.tasks:app", slots=SLOTS)
         pin(cluster, leader)
         clients = Clients(leader)
         await clients.connect()
         await cluster.until(partial(are_done, cluster, is_run), "the first jobs")
-        what = f"one at a time, {'to their end' if is_run else 'submit'}, ingest = {ingest}"
+        what = f"one at a time, {'to their end' if is_run else 'submit'}"
         used, began = usage_of(leader.pid), time.perf_counter()
         await clients.submit(jobs)
         await cluster.until(partial(are_done, cluster, is_run), "the last job", END_S)
@@ -128,9 +121,8 @@ async def batches(folder: Path, nodes: int, jobs: int, is_run: bool) -> Row:
 def pin(cluster: LocalCluster, leader: NodeChild) -> None:
     """The leader's process on the last core, all others on the rest."""
     *others, last = range(os.cpu_count() or 1)
-    ingest = Path(f"/proc/{leader.pid}/task/{leader.pid}/children").read_text().split()
     aside = [child.pid for child in (*cluster.nodes, *cluster.workers) if child is not leader]
-    for pid in (leader.pid, *aside, *map(int, ingest), os.getpid()):
+    for pid in (leader.pid, *aside, os.getpid()):
         for task in Path(f"/proc/{pid}/task").iterdir():
             os.sched_setaffinity(int(task.name), {last} if pid == leader.pid else others or {last})
 
@@ -142,11 +134,7 @@ async def main() -> int:
     options = parser.parse_args()
     nodes, jobs = options.nodes, options.jobs
     runs: list[Callable[[Path], Awaitable[Row]]] = [
-        *(
-            partial(lone, nodes=nodes, jobs=jobs, ingest=ingest, is_run=is_run)
-            for is_run in (False, True)
-            for ingest in (0, 1)
-        ),
+        *(partial(lone, nodes=nodes, jobs=jobs, is_run=is_run) for is_run in (False, True)),
         *(partial(batches, nodes=nodes, jobs=20 * jobs, is_run=is_run) for is_run in (False, True)),
     ]
     print("| work | CPU us per job: loop + threads | limit, jobs/s | reached |\n|---|---|---|---|")

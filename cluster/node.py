@@ -259,7 +259,6 @@ class Node:
             "actor_restarts": self.leader_duties.restarts_total,
             "listener_errors": raft.listener_errors_total,
         }
-        gauges |= self.serving.gauges()
         for source, values in (
             ("raft", raft.consensus.status()),
             ("history", self.history.stats()),

@@ -9,7 +9,6 @@ import asyncio
 import sys
 from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -23,13 +22,9 @@ from cluster.api.http.tls import LOOK_S, ServerCertificate
 from cluster.machine.access.keys import Key
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, parse_address
-from cluster.settings.checks import ingest_hindrance
 
 # Where these servers listen unless they are told otherwise, and so does a node.
 WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
-
-if TYPE_CHECKING:
-    from cluster.ingest.gate import Gate
 
 
 class Serving:
@@ -40,7 +35,6 @@ class Serving:
         self._settings: Settings = services.settings
         self._runner: web.AppRunner | None = None
         self._acceptor: Acceptor | None = None
-        self._gate: Gate | None = None
         self._tls: ServerCertificate | None = None
         self._look: asyncio.TimerHandle | None = None
         self._notice: asyncio.Task[None] | None = None
@@ -59,12 +53,6 @@ class Serving:
         self._acceptor = Acceptor(self._services, self._runner.server, app[SUBMISSIONS])
         try:
             await self._acceptor.open(host, port, self._tls)
-            if settings.ingest and ingest_hindrance(settings.http_tls_cert) is None:
-                from cluster.ingest.gate import Gate
-
-                self._gate = Gate(self._services, self._acceptor, settings.ingest)
-                self._acceptor.ingest = self._gate
-                self._gate.start()
             self._look_at_files()
             self._notice = asyncio.create_task(self._see_to_keys(first_key, lost))
         except OSError as error:
@@ -89,12 +77,8 @@ class Serving:
             self._notice.cancel()
         if self._runner is None:
             return
-        fast = []
         if self._acceptor is not None:
-            fast.append(self._acceptor.close(self._settings.drain_seconds))
-        if self._gate is not None:
-            fast.append(self._gate.stop(self._settings.drain_seconds))
-        await asyncio.gather(*fast)
+            await self._acceptor.close(self._settings.drain_seconds)
         await self._runner.cleanup()
 
     def _look_at_files(self) -> None:
@@ -106,9 +90,6 @@ class Serving:
     def submitted_total(self) -> int:
         """Requests that fast connections have answered."""
         return self._acceptor.submitted_total if self._acceptor is not None else 0
-
-    def gauges(self) -> dict[str, float]:
-        return self._gate.gauges() if self._gate is not None else {}
 
 
 def _key_in(file: Path | None, setting: str) -> Key | None:

@@ -21,7 +21,6 @@ RANKS = {
     "cluster.node": 8,
     "cluster.main": 8,
     "cluster.serving": 7,
-    "cluster.ingest": 6,
     "cluster.api": 5,
     "cluster.actors": 4,
     "cluster.raft_state": 3,

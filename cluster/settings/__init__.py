@@ -26,7 +26,7 @@ from .addresses import (
     parse_address,
     require_one_spelling,
 )
-from .checks import check_numbers, ingest_doubt
+from .checks import check_numbers
 from .layers import Layers, flag_of, secret_names, variable_of
 from .masking import HIDDEN, without_credentials
 from .secret_file import secret_of
@@ -80,7 +80,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ingest: Annotated[
         int,
         Meta(ge=0, le=64),
-        _help("processes that read submissions beside the node, each on a core of its own"),
+        _help("has no effect any more; accepted so that existing configurations still work"),
     ] = 0
     access_key_file: Annotated[
         Path | None,
@@ -354,8 +354,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 "cluster_secret has quotes, blanks or a line end around it, which count as a part "
                 "of it: other nodes need the same"
             )
-        if (doubt := ingest_doubt(self.ingest, self.http_tls_cert)) is not None:
-            found.append(doubt)
+        if self.ingest:
+            found.append(
+                f"ingest = {self.ingest} has no effect any more, because the node reads all "
+                "submissions itself: remove the setting"
+            )
         if not is_loopback(self.http) and self.access_key_file is None:
             found.append(
                 f"http = {self.http!r}: whoever reaches this port can read all jobs and start any "

@@ -14,8 +14,6 @@ from acceptor_rig import Served, post
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.api.http.plain import BATCH, Head
-from cluster.api.jobs.few import FewJobs, read_few
 from cluster.machine.declarations import Declarations, declarations
 from cluster.machine.levels import BILLS
 
@@ -160,22 +158,6 @@ async def test_fast_connections_apply_them(served: Served, options: Any, own: An
     client.send(post(encode({"name": "t", **own})))
     assert part((await client.answer())[2], options) == {**options, **own}
     assert served.acceptor.submitted_total == (options is not SHOWN)
-
-
-async def test_jobs_that_an_ingest_process_has_read_get_them(served: Served) -> None:
-    client, encode = await served.connect(), msgspec.json.encode
-    client.send(post(encode({"queues": BOTH, "tasks": {"t": SIMPLE}}), path="/v1/tasks"))
-    await client.answer()
-    body = encode([{"name": "t"}, {"name": "t", "max_retries": 3}, {"name": "u"}])
-    read = read_few(Head(len(body), "here", path=BATCH), body, 0, served.node.settings)
-    few = msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=FewJobs)
-    answered = asyncio.get_running_loop().create_future()
-    assert served.acceptor.take_read(few, answered.set_result)
-    await answered
-    specs = [
-        (spec.name, spec.queue, spec.max_retries) for spec in served.node.raft.state.tables.specs
-    ]
-    assert specs == [("t", "mail", 20), ("t", "mail", 3), ("u", "default", 3)]
 
 
 async def test_a_default_never_makes_a_request_invalid(api: Api) -> None:

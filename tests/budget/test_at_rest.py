@@ -14,7 +14,7 @@ LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
-    *("cluster.actors.forecast", "cluster.api.table", "cluster.backup.bundle", "cluster.ingest"),
+    *("cluster.actors.forecast", "cluster.api.table", "cluster.backup.bundle"),
     "quorate.wire.outgoing.mail",
 }
 LAZY_IN_WORKERS = {

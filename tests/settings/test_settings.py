@@ -303,11 +303,7 @@ def test_with_tls_any_address_may_be_used() -> None:
     [
         (["--peers", "127.0.0.1:7002"], "2 nodes survive no more failures than 1"),
         (["--no-fsync"], "fsync is off"),
-        (["--ingest", "64"], "ingest = 64 takes as many cores"),
-        (
-            ["--ingest", "1", "--http-tls-cert", "c.pem", "--http-tls-key", "k.pem"],
-            "ingest = 1 has no effect with http_tls_cert",
-        ),
+        (["--ingest", "1"], "ingest = 1 has no effect any more"),
         (["--cluster-secret", "short"], "guessed"),
         (["--peers", "10.0.0.2:7001,10.0.0.3:7001"], "is loopback, so 10.0.0.2:7001 cannot reach"),
     ],

@@ -11,16 +11,12 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
 
 from aiohttp import web
-from msgspec.structs import replace
 
 from cluster.actors.services import NotLeader, Services
-from cluster.api.access.creators import made_now
 from cluster.api.access.decryption import plain as opened
 from cluster.api.access.principals import WHO, Keyring, Principal
-from cluster.api.access.tenants import own
 from cluster.api.access.usage import Submissions
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
 from cluster.api.http.codec import encode_json
@@ -47,20 +43,12 @@ from cluster.api.jobs.lookup import answer_of
 from cluster.api.jobs.many.batch import accepted
 from cluster.api.routing import JSON_HEADERS
 from cluster.history import HistoryError
-from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected, Submitted
 
 log = logging.getLogger("quorate.api")
 
 Reply = Callable[[bytes | None], None]
 Outcome = Submitted | Rejected
-
-
-class Ingest(Protocol):
-    """Other processes that read submissions."""
-
-    def take(self, transport: asyncio.Transport, received: bytes) -> bool:
-        """Give the connection to one of them; False when none is there."""
 
 
 class Acceptor:
@@ -80,7 +68,6 @@ class Acceptor:
         self._alike = AlikeAnswers(services)
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
-        self.ingest: Ingest | None = None
         self._late: set[asyncio.Task[None]] = set()
         self.port = 0  # that it was given, where any would do
         self.submitted_total = 0
@@ -139,10 +126,6 @@ class Acceptor:
         connection.connection_made(transport)
         connection.data_received(received)
 
-    def ordinary(self) -> Connection:
-        """What a connection of the ordinary server speaks."""
-        return Connection(self._server, self._malformed, self)
-
     def take(self, head: Head, body: bytes, reply: Reply) -> bool:
         who = self._keyring.submitter(head.credential)
         if who is None:
@@ -155,16 +138,6 @@ class Acceptor:
         except Exception:
             return False  # the ordinary server runs into it again, and says what it is
         return few is not None and self._submit(who, few, reply)
-
-    def take_read(self, few: FewJobs, reply: Reply) -> bool:
-        """The same for what another process has read, without knowing from whom it came."""
-        who = self._keyring.submitter(few.head.credential)
-        if who is None:
-            return False
-        WHO.set(who)
-        if who.label or who.tenant:
-            few.groups = [replace(each, spec=_of_asker(each.spec)) for each in few.groups]
-        return self._submit(who, few, reply)
 
     def _submit(self, who: Principal, few: FewJobs, reply: Reply) -> bool:
         if not self._origins.answers_to(few.head.host):
@@ -180,12 +153,6 @@ class Acceptor:
         self.submitted_total += 1
         future.add_done_callback(partial(self._done, who, few, reply))
         return True
-
-    def give(self, transport: asyncio.Transport, received: bytes) -> bool:
-        is_plain = transport.get_extra_info("ssl_object") is None
-        if self.ingest is None or not is_plain or not self._services.raft.is_leader:
-            return False
-        return self.ingest.take(transport, received)
 
     def _done(
         self, who: Principal, few: FewJobs, reply: Reply, future: asyncio.Future[Outcome]
@@ -248,8 +215,3 @@ class Acceptor:
 
     def _signature(self) -> bytes:
         return signature(self._services.raft.applied_index, self._services.raft.leader_http)
-
-
-def _of_asker(spec: JobSpec) -> JobSpec:
-    """What was read without knowing who asks."""
-    return made_now(replace(spec, queue=own(spec.queue)))

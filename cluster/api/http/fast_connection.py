@@ -35,9 +35,6 @@ class Submitter(Protocol):
         """Give the connection to the ordinary server; else it comes back with the next request that
         suits."""
 
-    def give(self, transport: asyncio.Transport, received: bytes) -> bool:
-        """Give it to another process that reads submissions; False when there is none."""
-
 
 class FastConnections:
     """All fast connections of a listener. One that says nothing for long is closed,
@@ -81,7 +78,6 @@ class FastConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._received = b""  # of what is not answered yet, the request under way included
         self._length = 0  # of the request under way, 0 if there is none
-        self._was_answered = False  # and asks again: it is worth the way to another process
         self._is_choked = False
         self._is_closing = False
         self._silent_looks = 0  # in a row
@@ -126,8 +122,6 @@ class FastConnection(asyncio.Protocol):
         stop = start + head.length
         if len(received) < stop:
             return
-        if self._was_answered and self._give():
-            return
         self._length = stop
         if not self._submitter.take(head, received[start:stop], self._answer):
             self._length = 0
@@ -142,7 +136,6 @@ class FastConnection(asyncio.Protocol):
             self._hand_over(for_good=True)
             return
         self._received = self._received[length:]
-        self._was_answered = True
         transport.write(answer)
         if self._is_closing:
             transport.close()
@@ -150,14 +143,6 @@ class FastConnection(asyncio.Protocol):
             transport.resume_reading()
             if not self._is_choked:
                 self._next()
-
-    def _give(self) -> bool:
-        transport = self._transport
-        if transport is None or not self._submitter.give(transport, self._received):
-            return False
-        self._transport, self._received = None, b""
-        self._fast_connections.discard(self)
-        return True
 
     def _hand_over(self, *, for_good: bool = False) -> None:
         transport, received = self._transport, self._received

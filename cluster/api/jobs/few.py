@@ -1,7 +1,4 @@
-"""One job or a small batch, as fast connections take them: first read, then submitted.
-
-To read them needs neither the state nor the node, so another process may do it (`cluster.ingest`).
-"""
+"""One job or a small batch, as fast connections take them: first read, then submitted."""
 
 from __future__ import annotations
 

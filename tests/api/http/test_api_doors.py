@@ -1,9 +1,8 @@
 """Submissions reach a node by several ways: the ordinary server, fast connections (again, after
-something else), ingest processes and followers. The same bytes get the same answer on each."""
+something else) and followers. The same bytes get the same answer on each."""
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -19,12 +18,11 @@ from api_fakes import FakeNode
 from cluster.api.access import usage
 from cluster.api.jobs import alike_answers
 from cluster.history import HistoryError
-from cluster.ingest.gate import Gate
 
 BATCH = "/v1/jobs/batch"
 LIVE = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
 KEY = "Idempotency-Key: %s"  # each door has its own
-DOORS = ("ordinary", "fast", "again", "ingest", "follower")
+DOORS = ("ordinary", "fast", "again", "follower")
 # What differs from job to job, and by the way that an answer took.
 OWN_HEADERS = ("Date", "X-Quorate-Index", "Content-Length", "Location")
 OWN_FIELDS = re.compile(rb'"(?:job_id|id|ids|[a-z]+_at)":(?:"[^"]*"|\[[^]]*\])')
@@ -55,14 +53,13 @@ REQUESTS = {
 
 
 class Doors:
-    """A leader with an ingest process, and a follower."""
+    """A leader and a follower."""
 
-    def __init__(self, leader: Served, follower: Served, gate: Gate) -> None:
+    def __init__(self, leader: Served, follower: Served) -> None:
         self.leader = leader
-        self.gate = gate
         self._follower = follower
 
-    async def through(self, door: str, request: bytes, *head: str) -> list[Any]:
+    async def through(self, door: str, request: bytes) -> list[Any]:
         """All answers on one connection."""
         client = await (self._follower if door == "follower" else self.leader).connect()
         if door == "ordinary":
@@ -71,9 +68,6 @@ class Doors:
         elif door == "again":
             client.send(LIVE)  # which only the ordinary server answers
             await client.answer()
-        elif door == "ingest":
-            client.send(post(JOB, *head))
-            assert (await client.answer())[0] == 201
         client.send(request.replace(b"%s", door.encode()))
         return [await shown(client) for _ in range(request.count(b"POST "))]
 
@@ -122,31 +116,23 @@ async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
         raft.leader_http = url
         follower.node.raft.node_id = "b"
         follower.node.raft.follow("a", url)
-        gate = Gate(leader.node.services, leader.acceptor, 1)
-        leader.acceptor.ingest = gate
-        gate.start()
-        async with asyncio.timeout(60):
-            while not gate.gauges()["ingest_processes"]:  # noqa: ASYNC110  (another process)
-                await asyncio.sleep(0.01)
-        yield Doors(leader, follower, gate)
-        await gate.stop(5.0)
+        yield Doors(leader, follower)
 
 
 async def test_the_same_bytes_get_the_same_answer_on_every_way(doors: Doors) -> None:
     for name, request in REQUESTS.items():
         expected, *others = [await doors.through(door, request) for door in DOORS]
-        assert others == [expected] * 4, name
-    by_ingest = doors.gate.submissions_total
-    assert 0 < by_ingest < doors.leader.acceptor.submitted_total  # so each way was taken
+        assert others == [expected] * 3, name
+    assert doors.leader.acceptor.submitted_total > 0  # so the fast path was taken
 
 
 async def test_so_they_do_with_keys_that_see_no_payloads(doors: Doors) -> None:
     await doors.ask_for_keys()
-    good, blind = await doors.key(role="submitter"), await doors.key(role="operator")
+    blind = await doors.key(role="operator")
     for request in (post(JOB, blind), post(b"[%b]" % JOB, blind, KEY, path=BATCH)):
-        expected, *others = [await doors.through(door, request, good) for door in DOORS]
+        expected, *others = [await doors.through(door, request) for door in DOORS]
         assert expected[0][1]["X-Quorate-Payloads"] == "hidden"
-        assert others == [expected] * 4
+        assert others == [expected] * 3
 
 
 async def test_so_they_do_with_keys_of_a_tenant(doors: Doors) -> None:
@@ -158,11 +144,11 @@ async def test_so_they_do_with_keys_of_a_tenant(doors: Doors) -> None:
             post(body, key),
             post(b"[%b]" % body, key, f"{KEY}{len(body)}", path=BATCH),
         ):
-            expected, *others = [await doors.through(door, request, key) for door in DOORS]
+            expected, *others = [await doors.through(door, request) for door in DOORS]
             assert expected[0][0] == 201, expected
             assert b"shop" not in expected[0][2]
-            assert others == [expected] * 4
-    assert doors.leader.acceptor.submitted_total == before + 4 * 4  # as ingest sends one before
+            assert others == [expected] * 3
+    assert doors.leader.acceptor.submitted_total == before + 4 * 2
     queues = {row.kind.spec.queue for row in doors.leader.node.raft.state.tables.jobs.values()}
     assert queues == {"shop.default", "shop.mail"}
 
@@ -175,8 +161,8 @@ async def test_the_quota_of_a_tenant_holds_on_every_way(doors: Doors) -> None:
         quota = post(b'{"jobs":2}', doors.admin, path=f"/v1/tenants/{door}")
         client.send(quota.replace(b"POST", b"PUT"))
         assert (await client.answer())[0] == 200
-        request = post(JOB, key) * (2 if door == "ingest" else 3)
-        answers = await doors.through(door, request, key)
+        request = post(JOB, key) * 3
+        answers = await doors.through(door, request)
         assert [status for status, _, _ in answers][-2:] == [201, 429], door
         assert b"quota jobs of" in answers[-1][2]
     assert not doors.leader.node.services.under_way._counts
@@ -203,8 +189,8 @@ async def test_a_repeated_batch_is_counted_once_on_every_way(
     monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 4)
     for door in DOORS:
         key = await doors.key(role="submitter")
-        request = post(b"[%b]" % JOB, key, KEY, path=BATCH) * (3 if door == "ingest" else 4)
-        answers = await doors.through(door, request + post(JOB, key), key)
+        request = post(b"[%b]" % JOB, key, KEY, path=BATCH) * 4
+        answers = await doors.through(door, request + post(JOB, key))
         assert [status for status, _, _ in answers] == [201] * (len(answers) - 1) + [429], door
 
 
