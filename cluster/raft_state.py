@@ -166,6 +166,11 @@ class RaftState:
         finally:
             self._whole.set()
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether no entry is applied in part."""
+        return self._whole.is_set()
+
     async def whole(self) -> None:
         """Wait until no entry is booked in part."""
         while not self._whole.is_set():  # the next one may have begun before this one's turn came

@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from functools import cache
 from typing import Any, NamedTuple
 
 from .exceptions import ImproperlyConfigured
@@ -103,6 +104,7 @@ def _name_of(key: str, namespace: str) -> str | None:
     return None if key.startswith("_") else key
 
 
+@cache
 def _keys_of(name: str, namespace: str) -> tuple[str, ...]:
     """What may stand for a setting in a source."""
     if namespace:

@@ -62,11 +62,6 @@ class Credentials:
                 "path and who may read it"
             ) from None
 
-    def shown(self) -> dict[str, str]:
-        """Headers of a request that has none of its own."""
-        key = self.key()
-        return {} if key is None else {"Authorization": f"Bearer {key}"}
-
     async def show(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:

@@ -1,34 +1,25 @@
-"""Connections that do nothing but submit jobs, without a framework in between.
+"""The asyncio connections for submitting jobs and waiting for them.
 
-Most of what a lone submission costs its client is machinery of HTTP that it does not use, and its
-job starts later by that. These are the other end of a node's fast connections. One is opened only
-to a node that has just answered a session, and reads only answers that end where their head says:
-with whatever else comes, the answer counts as lost, and the session asks the next time.
+They speak `http1`, like the blocking client's sockets, and cost less than half of what an aiohttp
+session does. One is opened only to a node that has just answered the session. After a redirect or a
+malformed response, the answer counts as lost, and the session sends the next requests.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import cast
 
-from aiohttp.http import SERVER_SOFTWARE
-from multidict import CIMultiDict
-from yarl import URL
-
 from .credentials import Credentials
-from .http1 import Answer, AnswerLostError
+from .http1 import IDLE_SECONDS, REDIRECTS, Answer, AnswerLostError, ResponseParser, origin_of
 
 BODY_BYTES_MAX = 256 << 10  # as a node's fast connections take
-CONNECTIONS_MAX = 8  # more requests at a time are for the session
-HEAD_BYTES_MAX = 16 << 10
-HEAD_END = b"\r\n\r\n"
+CONNECTIONS_MAX = 72  # For 64 waits and some submissions. Further requests go through the session.
 OPEN_SECONDS = 1.0
-IDLE_SECONDS = 15.0  # as for a session: what stands between may forget a silent connection
 AVOID_SECONDS = 300.0  # a node that only a session reaches or understands
-# As a session says: firewalls refuse who does not tell what it is.
-ALWAYS_SAID = f"Accept: */*\r\nUser-Agent: {SERVER_SOFTWARE}\r\n"
 
 
 class NotPlainError(AnswerLostError):
@@ -40,7 +31,7 @@ class FastConnection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._received = b""
+        self._parser = ResponseParser()
         self._answer: asyncio.Future[Answer] | None = None  # to the request under way
         self.used_at = 0.0
         self._late_at = 0.0
@@ -107,45 +98,22 @@ class FastConnection(asyncio.Protocol):
         self._lose(AnswerLostError(str(error or "the connection was closed")))
 
     def data_received(self, data: bytes) -> None:
-        self._received += data
         if self._answer is None or self._answer.done():
             self.close()  # nobody has asked
             return
         try:
-            answer = read_answer(self._received)
+            answer = self._parser.feed(data)
         except ValueError as error:
             self._lose(NotPlainError(str(error)))
             return
-        if answer is not None:
-            self._received = b""
-            self._answer.set_result(answer)
-            if answer.headers.get("Connection", "keep-alive").lower() != "keep-alive":
-                self.close()
-
-
-def read_answer(received: bytes) -> Answer | None:
-    """None as long as it is not complete. ValueError if it is not plain."""
-    end = received.find(HEAD_END)
-    if end < 0:
-        if len(received) > HEAD_BYTES_MAX:
-            raise ValueError("an answer without an end of its head")
-        return None
-    first, *lines = received[:end].decode("latin-1").split("\r\n")
-    parts = [line.partition(":") for line in lines]
-    headers = CIMultiDict([(name, text.strip()) for name, _, text in parts])
-    lengths, status = headers.getall("Content-Length", []), first[9:12]
-    is_final = first.startswith("HTTP/1.1 ") and status.isdecimal() and status[0] in "245"
-    if not is_final or len(lengths) != 1 or not lengths[0].isdecimal():
-        raise ValueError(f"an answer that is not plain: {first[:100]!r}")
-    if "Transfer-Encoding" in headers or "Content-Encoding" in headers:
-        raise ValueError("an answer in another encoding")
-    start = end + len(HEAD_END)
-    stop = start + int(lengths[0])
-    if len(received) < stop:
-        return None
-    if len(received) > stop:
-        raise ValueError("more than one answer")
-    return Answer(int(status), headers, received[start:stop])
+        if answer is None:
+            return
+        if answer.status in REDIRECTS:
+            self._lose(NotPlainError("the request was redirected"))
+            return
+        self._answer.set_result(answer)
+        if not self._parser.is_reusable:
+            self.close()
 
 
 class FastLine:
@@ -154,8 +122,7 @@ class FastLine:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._node = ""  # that has answered a session, so that it can be asked here
-        self._url = URL()
-        self._start = self._end = ""  # of each request, around its path
+        self._tls: ssl.SSLContext | None = None
         self._avoided: dict[str, float] = {}  # nodes, until when
         self._idle: list[FastConnection] = []  # the one used last at the end
         self._asking: set[FastConnection] = set()
@@ -165,31 +132,32 @@ class FastLine:
         """To a session, which has submitted something there."""
         if node == self._node or "Content-Length" not in headers:
             return
-        url, now = URL(node), asyncio.get_running_loop().time()
-        is_plain = url.scheme == "http" and url.raw_user is None and url.raw_password is None
-        if is_plain and now >= self._avoided.get(node, now):
+        now = asyncio.get_running_loop().time()
+        if now >= self._avoided.get(node, now):
             self._leave(self._node)
-            self._node, self._url = node, url
-            self._start = f"POST {url.raw_path.rstrip('/')}"
-            self._end = f" HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n{ALWAYS_SAID}"
+            self._node = node
 
-    async def post(
-        self, node: str, path: str, head: Mapping[str, str], body: bytes, seconds: float
+    async def ask(
+        self,
+        method: str,
+        node: str,
+        target: str,
+        body: bytes | None,
+        head: Mapping[str, str],
+        seconds: float,
     ) -> Answer | None:
         """None, with nothing sent, when a session has to ask. Raises AnswerLostError and
         TimeoutError."""
         is_crowded = len(self._asking) >= CONNECTIONS_MAX
-        if node != self._node or is_crowded or len(body) > BODY_BYTES_MAX:
+        if node != self._node or is_crowded or len(body or b"") > BODY_BYTES_MAX:
             return None
+        request = origin_of(node).request(method, target, head, self._credentials.key(), body)
         connection = self._take_idle() or FastConnection()
         self._asking.add(connection)
         try:
             if not connection.is_open and not await self._open(connection, node):
                 return None
-            head = {**self._credentials.shown(), **head}
-            fields = "".join([f"{name}: {text}\r\n" for name, text in head.items()])
-            start = f"{self._start}{path}{self._end}{fields}Content-Length: {len(body)}\r\n\r\n"
-            answer = await connection.ask(start.encode("ascii") + body, seconds)
+            answer = await connection.ask(request, seconds)
         except NotPlainError:
             self._avoid(node)
             raise
@@ -220,10 +188,13 @@ class FastLine:
 
     async def _open(self, connection: FastConnection, node: str) -> bool:
         loop = asyncio.get_running_loop()
-        host, port = self._url.raw_host or "", self._url.port or 80
+        origin = origin_of(node)
+        if origin.is_tls and self._tls is None:  # Reading the certificates would stall the loop.
+            self._tls = await asyncio.to_thread(ssl.create_default_context)
+        tls = self._tls if origin.is_tls else None
         try:
             async with asyncio.timeout(OPEN_SECONDS):
-                await loop.create_connection(lambda: connection, host, port)
+                await loop.create_connection(lambda: connection, origin.host, origin.port, ssl=tls)
         except OSError:
             self._avoid(node)  # the session finds out why, or has another way
             return False

@@ -29,6 +29,7 @@ REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _fields_in = re.compile(r"\r\n([^:\r]+):[ \t]*([^\r]*)").findall
 _status_line = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])").match
 _needs_quoting = re.compile(r"[^A-Za-z0-9/%?&=:@+,._~-]").search
+_is_number = re.compile(r"[0-9.]+").fullmatch
 _is_chunk_size = re.compile(rb"[0-9A-Fa-f]{1,15}").fullmatch
 
 
@@ -108,6 +109,8 @@ def target_of(path: str, query: Mapping[str, Any]) -> str:
         path = quote(path, safe="/%?&=:@+,")
     if not query:
         return path
+    if len(query) == 1 and "?" not in path and _is_number(str(wait := query.get("wait"))):
+        return f"{path}?wait={wait}"  # Every `result()` sends this, and urlencode is slow.
     return f"{path}{'&' if '?' in path else '?'}{urlencode(query, doseq=True)}"
 
 

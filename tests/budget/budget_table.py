@@ -70,6 +70,14 @@ LONE_STEPS = {
 # Of the client library, for a job that is submitted alone.
 SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
 
+# Of one blocking submission with an API key and a queue limit, and of reading its result.
+ONE_JOB_PER_CALL_STEPS = {
+    "producer: submit": about(1_916, 0.05),
+    "edge: submit": about(1_022, 0.05),
+    "producer: result": about(1_302, 0.05),
+    "edge: result": about(1_215, 0.05),
+}
+
 # Of 100 functions that save 20 steps each, side by side.
 SAVED = {
     "entries": about(22),  # the submission, one for each step of all of them, their ends

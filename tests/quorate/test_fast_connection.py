@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import Client
-from quorate.connection import fast_connection
+from quorate.connection import fast_connection, http1
 from quorate.requests import JobRequest
 
 ACCEPTED = b'{"ids":["1"],"errors":[]}'
@@ -101,15 +101,11 @@ async def test_more_at_a_time_than_there_may_be_connections_are_for_the_session(
 @pytest.mark.parametrize(
     "answer",
     [
-        HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + CHUNK,
         b"HTTP/1.1 302 Found\r\nLocation: /sign-in\r\nContent-Length: 0\r\n\r\n",
         HEAD + LENGTH + b"Content-Length: 1\r\n\r\n" + ACCEPTED,
-        PLAIN + ACCEPTED,
-        b"x" * (fast_connection.HEAD_BYTES_MAX + 1),
-        PLAIN.replace(b"HTTP/1.1", b"HTTP/1.0"),
-        b"HTTP/1.1 103 Early Hints\r\n\r\n" + PLAIN,
+        b"x" * (http1.HEAD_BYTES_MAX + 1),
     ],
-    ids=["chunked", "redirected", "two lengths", "too much", "no head", "old", "hints"],
+    ids=["redirected", "two lengths", "no head"],
 )
 async def test_where_an_answer_was_not_plain_the_session_asks_from_then_on(answer: bytes) -> None:
     async with serving() as (node, url), Client(url, follow_members=False) as client:
@@ -139,11 +135,11 @@ async def test_a_node_that_only_a_session_reaches_is_left_to_it() -> None:
         place.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{place.getsockname()[1]}"
         line.answered(url, head)
-        assert await line.post(url, "/v1/jobs/batch", {}, b"[]", 30.0) is None
+        assert await line.ask("POST", url, "/v1/jobs/batch", b"[]", {}, 30.0) is None
         node = Node()
         async with await asyncio.start_server(node.serve, sock=place):
             line.answered(url, head)
-            assert await line.post(url, "/v1/jobs/batch", {}, b"[]", 30.0) is None
+            assert await line.ask("POST", url, "/v1/jobs/batch", b"[]", {}, 30.0) is None
             assert node.connections == 0
 
 
@@ -174,13 +170,22 @@ async def test_a_refusal_is_told_and_the_connection_stays() -> None:
     assert node.connections == 2
 
 
-async def test_an_answer_in_pieces_is_put_together() -> None:
-    for length in range(len(PLAIN)):
-        assert fast_connection.read_answer(PLAIN[:length]) is None
-    found = fast_connection.read_answer(PLAIN)
-    assert found is not None
-    assert (found.status, found.headers["content-type"]) == (201, "application/json")
-    assert found.body == ACCEPTED
+@pytest.mark.parametrize(
+    ("answer", "connections"),
+    [
+        (HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + CHUNK, 2),
+        (b"HTTP/1.1 103 Early Hints\r\n\r\n" + PLAIN, 2),
+        (PLAIN.replace(b"HTTP/1.1", b"HTTP/1.0"), 3),
+        (PLAIN + ACCEPTED, 3),
+    ],
+    ids=["chunked", "hints", "old", "too much"],
+)
+async def test_the_answers_of_proxies_are_understood(answer: bytes, connections: int) -> None:
+    async with serving() as (node, url), Client(url, follow_members=False) as client:
+        node.answers = [answer]
+        for _ in range(3):
+            assert (await client.submit("task")).id == "1"
+    assert (node.is_by_session(), node.connections) == ([True, False, False], connections)
 
 
 async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,12 +202,12 @@ async def test_a_request_that_nobody_waits_for_leaves_no_answer_to_the_next() ->
         line.answered(url, {"Content-Length": "13"})
         node.heads = [b""]
         node.answers = [HEAD]  # the rest does not come
-        waiting = asyncio.ensure_future(line.post(url, "/v1/jobs/batch", {}, b"[]", 30.0))
+        waiting = asyncio.ensure_future(line.ask("POST", url, "/v1/jobs/batch", b"[]", {}, 30.0))
         while len(node.heads) < 2:  # noqa: ASYNC110
             await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.wait([waiting])
-        answer = await line.post(url, "/v1/jobs/batch", {}, b"[]", 30.0)
+        answer = await line.ask("POST", url, "/v1/jobs/batch", b"[]", {}, 30.0)
         assert answer is not None
         assert answer.body == ACCEPTED
         assert node.connections == 2

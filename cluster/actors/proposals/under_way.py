@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple
@@ -24,7 +23,7 @@ class UnderWay:
     all of its quotas or none, so that no two wait for each other."""
 
     def __init__(self) -> None:
-        self._counts: Counter[str] = Counter()
+        self._counts: dict[str, int] = {}
         self._ended = asyncio.Event()
 
     @asynccontextmanager
@@ -40,20 +39,22 @@ class UnderWay:
 
     def has_room(self, quotas: Sequence[Quota]) -> bool:
         """False where earlier ones have to end first."""
-        return all(room() >= self._counts[name] + wanted for name, wanted, room in quotas)
+        for name, wanted, room in quotas:  # noqa: SIM110  (a generator would cost every job)
+            if room() < self._counts.get(name, 0) + wanted:
+                return False
+        return True
 
     def book(self, quotas: Sequence[Quota]) -> bool:
         """If it `has_room`."""
         if not self.has_room(quotas):
             return False
         for name, wanted, _ in quotas:
-            self._counts[name] += wanted
+            self._counts[name] = self._counts.get(name, 0) + wanted
         return True
 
     def end(self, quotas: Sequence[Quota]) -> None:
         """Of what was booked."""
         for name, wanted, _ in quotas:
-            self._counts[name] -= wanted
-            if not self._counts[name]:
-                del self._counts[name]
+            if left := self._counts.pop(name, 0) - wanted:
+                self._counts[name] = left
             self._ended.set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Protocol
 
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
@@ -11,18 +12,36 @@ from cluster.machine.workflows.views import is_over
 from cluster.raft_state import RaftState
 
 
+class Watcher(Protocol):
+    """A future, or something that is told like one."""
+
+    def done(self) -> bool: ...
+    def set_result(self, result: None, /) -> None: ...
+
+
 class Waiters:
     """Futures by job id, resolved from effects. Costs nothing while nobody waits."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self._waiting: dict[int, set[asyncio.Future[None]]] = {}
+        self._waiting: dict[int, set[Watcher]] = {}
         raft.on_effects(self._on_effects, "jobs_finished", "others_ended")
         raft.on_restored(self._on_restored)
 
     async def finished(self, job_id: int, timeout_s: float) -> bool:
         """True once the job is not live; at once if it already is not. False when time is up."""
         return job_id not in self._raft.state.tables.jobs or await self._ended(job_id, timeout_s)
+
+    def watch(self, job_id: int, watcher: Watcher) -> None:
+        """Tells `watcher` once when this live job ends. Unlike `finished`, it needs no task."""
+        self._waiting.setdefault(job_id, set()).add(watcher)
+
+    def unwatch(self, job_id: int, watcher: Watcher) -> None:
+        waiting = self._waiting.get(job_id)
+        if waiting is not None:
+            waiting.discard(watcher)
+            if not waiting:
+                del self._waiting[job_id]
 
     async def workflow_over(self, workflow_id: int, timeout_s: float) -> bool:
         """The same for a workflow, whose id is that of no job."""

@@ -168,11 +168,15 @@ class Keyring:
             return found
         return found if self._clock.now_ms() < found.until_ms else None
 
-    def submitter(self, credential: str) -> Principal | None:
-        """Who may submit jobs with what he shows, if that is clear without the ordinary server."""
+    def holder(self, credential: str) -> Principal | None:
+        """The principal of a request that shows this key, or no key; None for an unknown key."""
         if not self.is_on:
             return ANYBODY
-        who = self.find(credential) if credential else self.guest()
+        return self.find(credential) if credential else self.guest()
+
+    def submitter(self, credential: str) -> Principal | None:
+        """Who may submit jobs with what he shows, if that is clear without the ordinary server."""
+        who = self.holder(credential)
         if who is None or "submit" not in who.rights or not who.sees_payloads:
             return None  # answers with less in them are made there
         return who

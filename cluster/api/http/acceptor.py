@@ -9,45 +9,61 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from aiohttp import web
 
+from cluster.actors.proposals.under_way import Quota
 from cluster.actors.services import NotLeader, Services
 from cluster.api.access.decryption import plain as opened
 from cluster.api.access.principals import WHO, Keyring, Principal
+from cluster.api.access.queues import request_key_of
 from cluster.api.access.usage import Submissions
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
 from cluster.api.http.codec import encode_json
 from cluster.api.http.connection import Connection, Malformed
 from cluster.api.http.connection_limit import NewConnection
 from cluster.api.http.fast_connection import FastConnection, FastConnections
+from cluster.api.http.job_waits import JobWaits
 from cluster.api.http.origins import Origins
 from cluster.api.http.plain import (
     BACKLOG,
+    BATCH,
     HEAD_BYTES_MAX,
     HEAD_END,
     LONE,
     Head,
+    Wait,
+    json_answer,
     plain_head,
+    plain_wait,
     signature,
 )
 from cluster.api.http.plain import answer as plain
 from cluster.api.http.tls import ServerCertificate
-from cluster.api.jobs.alike_answers import AlikeAnswers
+from cluster.api.jobs.admission import problem_with
 from cluster.api.jobs.archives import NotHereError
 from cluster.api.jobs.defaults import has_declarations
 from cluster.api.jobs.few import FewJobs, fill_defaults, read_few, submit_few
-from cluster.api.jobs.lookup import answer_of
+from cluster.api.jobs.lookup import answer_of, plain_answer
 from cluster.api.jobs.many.batch import accepted
+from cluster.api.jobs.one import Plans
+from cluster.api.jobs.submission import fingerprint_of
 from cluster.api.routing import JSON_HEADERS
 from cluster.history import HistoryError
+from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.results import Rejected, Submitted
 
 log = logging.getLogger("quorate.api")
 
+# After a refusal, the ordinary server keeps a connection for this many requests. A follower or a
+# client that sends unique keys then does not pay for a hand-over with every request.
+REQUESTS_AFTER_REFUSAL = 32
+
 Reply = Callable[[bytes | None], None]
+_POST_BATCH = f"POST {BATCH}"
 Outcome = Submitted | Rejected
 
 
@@ -65,7 +81,9 @@ class Acceptor:
         self._keyring = Keyring.of(services)
         self._origins = Origins(services.settings)
         self._submissions = submissions or Submissions()
-        self._alike = AlikeAnswers(services)
+        self._key_ttl_ms = round(services.settings.idempotency_ttl_seconds * 1000)
+        self._plans = Plans(services)
+        self.waits = JobWaits(services, self._keyring)
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
         self._late: set[asyncio.Task[None]] = set()
@@ -100,6 +118,7 @@ class Acceptor:
         if self._listener is not None:
             self._listener.close()
         self._fast_connections.close()
+        self.waits.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._fast_connections:  # noqa: ASYNC110  (once in a node's life)
@@ -108,17 +127,23 @@ class Acceptor:
     # -- what fast connections ask ------------------------------------------------------------
 
     def pass_on(
-        self, transport: asyncio.Transport, received: bytes, *, for_good: bool = False
+        self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
-        protocol = Connection(self._server, self._malformed, None if for_good else self)
+        protocol = Connection(
+            self._server, self._malformed, self, REQUESTS_AFTER_REFUSAL if is_refused else 0
+        )
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         protocol.data_received(received)
 
     def suits(self, received: bytes) -> bool:
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
-        head = plain_head(received[:end]) if end > 0 else None
-        return head is not None and head.length <= self.body_bytes_max
+        if end <= 0:
+            return False
+        head = plain_head(received[:end])
+        if head is None:
+            return plain_wait(received[:end]) is not None
+        return head.length <= self.body_bytes_max
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
         connection = FastConnection(self, self._fast_connections)
@@ -133,11 +158,64 @@ class Acceptor:
         WHO.set(who)
         services = self._services
         try:
+            if head.request_key and (one := self._plans.read(who, head, body)) is not None:
+                return self._submit_one(who, head, body, one, reply)
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             few = read_few(head, body, now_ms, services.settings, needs_given=declared)
         except Exception:
             return False  # the ordinary server runs into it again, and says what it is
         return few is not None and self._submit(who, few, reply)
+
+    def wait(self, request: Wait, reply: Reply) -> bool:
+        return self._origins.answers_to(request.host) and self.waits.take(request, reply)
+
+    def left(self, reply: Reply) -> None:
+        self.waits.forget(reply)
+
+    def _submit_one(
+        self,
+        who: Principal,
+        head: Head,
+        body: bytes,
+        one: tuple[JobGroup, Sequence[Quota]],
+        reply: Reply,
+    ) -> bool:
+        """`_submit` for the job of a plan. If it raises or returns False, nothing was done."""
+        services, (group, quotas) = self._services, one
+        if not self._origins.answers_to(head.host) or problem_with(services, group.spec.queue, 1):
+            return False
+        self._submissions.require(services, who, head.length)
+        key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
+        command = SubmitJobs([group], key, fingerprint, self._key_ttl_ms)
+        if quotas and not services.under_way.book(quotas):
+            return False
+        try:
+            future = services.submissions.submit_alone(command)
+        except BaseException:
+            services.under_way.end(quotas)
+            raise
+        self._submissions.book(who, head.length)
+        self.submitted_total += 1
+        future.add_done_callback(partial(self._one_done, who, head, quotas, reply))
+        return True
+
+    def _one_done(
+        self,
+        who: Principal,
+        head: Head,
+        quotas: Sequence[Quota],
+        reply: Reply,
+        future: asyncio.Future[Any],
+    ) -> None:
+        if quotas:
+            self._services.under_way.end(quotas)
+        result = future.exception() or future.result()
+        if type(result) is not Submitted or result.replayed or head.is_minimal:
+            self._done(who, head, reply, future)
+            return
+        raft = self._services.raft
+        fields = signature(raft.applied_index, raft.leader_http)
+        reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
 
     def _submit(self, who: Principal, few: FewJobs, reply: Reply) -> bool:
         if not self._origins.answers_to(few.head.host):
@@ -151,15 +229,15 @@ class Acceptor:
             return False  # nothing was done: the ordinary server refuses it, or waits for room
         self._submissions.book(who, few.size)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._done, who, few, reply))
+        future.add_done_callback(partial(self._done, who, few.head, reply))
         return True
 
     def _done(
-        self, who: Principal, few: FewJobs, reply: Reply, future: asyncio.Future[Outcome]
+        self, who: Principal, head: Head, reply: Reply, future: asyncio.Future[Outcome]
     ) -> None:
-        head, error = few.head, future.exception()
+        error = future.exception()
         if isinstance(error, NotLeader):
-            self._leave(who, few, reply)  # nothing was done; whoever leads now may
+            self._leave(who, head, reply)  # nothing was done; whoever leads now may
         elif error is not None:
             reply(self._failed(error, head.path))
         else:
@@ -167,26 +245,26 @@ class Acceptor:
             if isinstance(result, Rejected):
                 reply(self._problem(refusal(result), head.path))
             elif head.path == LONE:
-                self._created(reply, result.first, is_plain=few.notes is None)
+                self._created(reply, result.first)
             elif result.replayed:
-                self._leave(who, few, reply)  # which finds out what was accepted then
+                self._leave(who, head, reply)  # which finds out what was accepted then
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
                 reply(plain(201, {**JSON_HEADERS, **headers}, self._signature(), body))
 
-    def _leave(self, who: Principal, few: FewJobs, reply: Reply) -> None:
+    def _leave(self, who: Principal, head: Head, reply: Reply) -> None:
         """To the ordinary server, which counts the request as well."""
-        self._submissions.take_back(who, few.size)
+        self._submissions.take_back(who, head.length)
         reply(None)
 
-    def _created(self, reply: Reply, job_id: int, *, is_plain: bool) -> None:
-        found = self._alike.encoded(job_id, is_plain=is_plain)
+    def _created(self, reply: Reply, job_id: int) -> None:
+        found = plain_answer(self._services, job_id)
         if found is None:
             task = asyncio.create_task(self._created_late(reply, job_id))
             self._late.add(task)
             task.add_done_callback(self._late.discard)
             return
-        reply(self._render(job_id, found))
+        reply(self._render(job_id, encode_json(found)))
 
     async def _created_late(self, reply: Reply, job_id: int) -> None:
         """It has ended already, so its history must be asked."""

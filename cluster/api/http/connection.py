@@ -66,15 +66,21 @@ class Connection(web.RequestHandler):
 
     __slots__ = (
         *("_left_bytes", "_malformed", "_patience", "_shortcut", "_unread_bytes", "_unread_look"),
-        "_was_heard",
+        *("_stays_for", "_was_heard"),
     )
 
     def __init__(
-        self, server: web.Server, malformed: Malformed, shortcut: Shortcut | None = None
+        self,
+        server: web.Server,
+        malformed: Malformed,
+        shortcut: Shortcut | None = None,
+        stays_for: int = 0,
     ) -> None:
+        """`stays_for`: how many requests that suit the shortcut are served here first."""
         super().__init__(server, loop=asyncio.get_running_loop(), **HANDLER_ARGS)
         self._malformed = malformed
         self._shortcut = shortcut
+        self._stays_for = stays_for
         self._left_bytes = -1  # of the request that came last; -1 before the first
         self._was_heard = False  # since somebody looked last
         self._patience: asyncio.TimerHandle | None = None  # none after a silence between requests
@@ -93,7 +99,10 @@ class Connection(web.RequestHandler):
     def _gives_way(self, shortcut: Shortcut, data: bytes) -> bool:
         left_bytes = self._left_bytes
         waits = self._waiter is not None and not (self._messages or self._close)
-        if left_bytes == 0 and waits and self._current_request is None and shortcut.suits(data):
+        suits = left_bytes == 0 and waits and self._current_request is None and shortcut.suits(data)
+        if suits and self._stays_for:
+            self._stays_for -= 1
+        elif suits:
             transport, self.transport = self.transport, None  # so that it stays open
             self.connection_lost(None)
             assert transport is not None

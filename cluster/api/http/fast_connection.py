@@ -1,11 +1,11 @@
-"""The fast connection: one that does nothing but submit jobs, without a framework in between.
+"""The fast connection: it submits jobs and waits for them, without a framework in between.
 
 Most of what a lone `POST /v1/jobs` costs is HTTP machinery that it does not use. This reads plain
-submissions by itself and answers them; with the first byte of anything else (another path, a
+requests of these two kinds and answers them; with the first byte of anything else (another path, a
 header that means something, a body that is refused, a node that does not lead) the connection is
 handed over to the ordinary server, together with what has arrived, as if nothing had been there.
 So there is one place that knows how requests are refused, and it is not this one. It comes back
-with the next plain submission, unless one was refused here.
+with the next plain request, or some requests later if one was refused here.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from collections.abc import Callable
 from typing import Protocol, cast
 
 from cluster.api.http.connection import KEEP_ALIVE_S, SILENT_S
-from cluster.api.http.plain import HEAD_BYTES_MAX, HEAD_END, Head, plain_head
+from cluster.api.http.plain import HEAD_BYTES_MAX, HEAD_END, Head, Wait, plain_head, plain_wait
 
 LOOK_S = 15.0
+_GET = ord("G")
 
 
 class Submitter(Protocol):
@@ -29,11 +30,17 @@ class Submitter(Protocol):
         """Begin to submit; False when this must be judged elsewhere. `answer` gets the whole answer
         later, or None when nothing was done and somebody else must do it."""
 
+    def wait(self, request: Wait, answer: Callable[[bytes | None], None]) -> bool:
+        """The same for a request that waits for a job."""
+
+    def left(self, answer: Callable[[bytes | None], None]) -> None:
+        """The client that was to get this `answer` has closed its connection."""
+
     def pass_on(
-        self, transport: asyncio.Transport, received: bytes, *, for_good: bool = False
+        self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
-        """Give the connection to the ordinary server; else it comes back with the next request that
-        suits."""
+        """Give the connection to the ordinary server; it comes back with the next request that
+        suits. `is_refused`: only after some more requests, as they may well be refused too."""
 
 
 class FastConnections:
@@ -91,6 +98,8 @@ class FastConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._fast_connections.discard(self)
+        if self._length:
+            self._submitter.left(self._answer)
 
     def data_received(self, data: bytes) -> None:
         self._silent_looks = 0
@@ -114,6 +123,13 @@ class FastConnection(asyncio.Protocol):
         """Begin with the request at the head of what has arrived, or wait for the rest of it."""
         received = self._received
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
+        if end > 0 and received[0] == _GET:
+            self._length = end + len(HEAD_END)
+            request = plain_wait(received[:end])
+            if request is None or not self._submitter.wait(request, self._answer):
+                self._length = 0
+                self._hand_over(is_refused=request is not None)
+            return
         head = plain_head(received[:end]) if end > 0 else None
         if head is None or head.length > self._submitter.body_bytes_max:
             self._hand_over()
@@ -125,7 +141,7 @@ class FastConnection(asyncio.Protocol):
         self._length = stop
         if not self._submitter.take(head, received[start:stop], self._answer):
             self._length = 0
-            self._hand_over(for_good=True)
+            self._hand_over(is_refused=True)
 
     def _answer(self, answer: bytes | None) -> None:
         length, self._length = self._length, 0
@@ -133,7 +149,7 @@ class FastConnection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         if answer is None:
-            self._hand_over(for_good=True)
+            self._hand_over(is_refused=self._received[0] != _GET)
             return
         self._received = self._received[length:]
         transport.write(answer)
@@ -144,13 +160,13 @@ class FastConnection(asyncio.Protocol):
             if not self._is_choked:
                 self._next()
 
-    def _hand_over(self, *, for_good: bool = False) -> None:
+    def _hand_over(self, *, is_refused: bool = False) -> None:
         transport, received = self._transport, self._received
         assert transport is not None
         self._transport, self._received = None, b""
         self._fast_connections.discard(self)
         transport.resume_reading()
-        self._submitter.pass_on(transport, received, for_good=for_good)
+        self._submitter.pass_on(transport, received, is_refused=is_refused)
 
     # -- the end ---------------------------------------------------------------------------------
 

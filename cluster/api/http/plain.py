@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from aiohttp.http import SERVER_SOFTWARE
 
+from quorate.wire.base import WAIT_SECONDS_MAX
+
 LEADER_HEADER, INDEX_HEADER = "X-Quorate-Leader", "X-Quorate-Index"
 BACKLOG = 1_024  # connections that wait to be accepted
 HEAD_BYTES_MAX = 1_024
@@ -26,7 +28,6 @@ BEARER = "Bearer "
 _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}):[ \t]*([\x21-\x7e][\x20-\x7e\t]*)?")
 # What headers that mean something may say here; more than that is left to the real parser.
 _MEANT = {
-    b"content-length": re.compile(rb"[0-9]{1,9}"),
     b"content-type": re.compile(rb"application/json(?:;[ ]?charset=utf-8)?", re.IGNORECASE),
     b"connection": re.compile(rb"keep-alive", re.IGNORECASE),
     b"prefer": re.compile(rb"return=minimal"),  # which changes nothing of an answer for one job
@@ -43,8 +44,16 @@ _IGNORED = frozenset(
 _UNBOUNDED = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
 LONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
 _PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (LONE, BATCH)}
-# Each request has another one. It is cut out, so that all heads of a client are alike.
-_REQUEST_KEY = re.compile(rb"\r\nIdempotency-Key: ([0-9A-Za-z_-]{1,100})(?=\r\n|\Z)")
+# These differ from request to request. They are cut out, so that the rest of a client's heads is
+# always the same, and is parsed once.
+_cut_varying = re.compile(
+    rb"\r\n(?:Idempotency-Key: ([0-9A-Za-z_-]{1,100})|(?i:content-length):[ \t]*([0-9]{1,9}))"
+    rb"(?=\r\n|\Z)"
+).split
+_wait_line = re.compile(
+    rb"GET /v1/jobs/([0-9]{1,18})(?:\?wait=((?:0|[1-9][0-9]{0,2})(?:\.[0-9]{1,6})?))? "
+    rb"HTTP/1\.1\r\n"
+).match
 
 
 class Head(NamedTuple):
@@ -59,29 +68,60 @@ class Head(NamedTuple):
     request_key: str = ""
 
 
+class Wait(NamedTuple):
+    """A plain request for one job, which waits up to `seconds` for the job to end."""
+
+    job_id: int
+    seconds: float
+    host: str
+    credential: str
+
+
 def plain_head(head: bytes) -> Head | None:
     """What this says, if it is the plain head of a submission (without the blank line at its
     end)."""
-    key = _REQUEST_KEY.search(head)
-    if key is None:
-        return _keyless_head(head)
-    found = _keyless_head(head[: key.start()] + head[key.end() :])
-    if found is None or found.path != BATCH:
+    parts = _cut_varying(head)  # Each match gives a key or a length, and None for the other.
+    if len(parts) == 7:
+        first, key, length, second, other_key, other_length, third = parts
+        key, length = key or other_key, length or other_length
+        found = _submission(first + second + third)
+        if found is None or key is None or length is None or found[2] != BATCH:
+            return None
+        return Head(int(length), *found, key.decode())
+    if len(parts) != 4 or parts[2] is None:
         return None
-    return found._replace(request_key=key[1].decode("ascii"))
+    found = _submission(parts[0] + parts[3])
+    return None if found is None else Head(int(parts[2]), *found)
+
+
+def plain_wait(head: bytes) -> Wait | None:
+    """The same for the head of a request for one job."""
+    line = _wait_line(head)
+    if line is None:
+        return None
+    seconds, found = float(line[2] or 0), _sender(head[line.end() :])
+    if found is None or seconds > WAIT_SECONDS_MAX:
+        return None
+    return Wait(int(line[1]), seconds, found[0], found[1])
 
 
 @lru_cache(maxsize=512)
-def _keyless_head(head: bytes) -> Head | None:
-    first, *lines = head.split(b"\r\n")
+def _submission(head: bytes) -> tuple[str, str, str, bool] | None:
+    """The fields of `Head` between the length and the idempotency key."""
+    first, _, lines = head.partition(b"\r\n")
     path = _PATHS.get(first)
-    fields = _fields(lines) if path is not None else None
-    if fields is None or b"host" not in fields or b"content-length" not in fields:
+    found = None if path is None else _sender(lines)
+    return None if path is None or found is None else (found[0], found[1], path, found[2])
+
+
+@lru_cache(maxsize=512)
+def _sender(lines: bytes) -> tuple[str, str, bool] | None:
+    """The host, the API key, and whether a minimal answer is preferred."""
+    fields = _fields(lines.split(b"\r\n"))
+    if fields is None or b"host" not in fields:
         return None
     credential = fields.get(b"authorization", b"").decode("ascii").removeprefix(BEARER)
-    host = fields[b"host"].decode("ascii")
-    assert path is not None
-    return Head(int(fields[b"content-length"]), host, credential, path, b"prefer" in fields)
+    return fields[b"host"].decode("ascii"), credential, b"prefer" in fields
 
 
 @lru_cache(maxsize=512)
@@ -138,6 +178,14 @@ def answer(status: int, headers: Mapping[str, str], signature: bytes, body: byte
         b"HTTP/1.1 %b\r\n%b%bContent-Length: %d\r\nDate: %b\r\nServer: %b\r\n"
         b"X-Content-Type-Options: nosniff\r\n\r\n%b"
     ) % (_STATUS[status], lines.encode(), signature, len(body), date_now(), _SERVER, body)
+
+
+def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
+    """The same for a success whose header lines are encoded already."""
+    return (
+        b"HTTP/1.1 %b\r\nContent-Type: application/json\r\n%bContent-Length: %d\r\nDate: %b\r\n"
+        b"Server: %b\r\nX-Content-Type-Options: nosniff\r\n\r\n%b"
+    ) % (status, fields, len(body), date_now(), _SERVER, body)
 
 
 def signature(index: int, leader: str | None) -> bytes:

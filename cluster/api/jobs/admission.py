@@ -38,7 +38,7 @@ def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, P
     """Why queues do not take so many jobs more; those that do are not named."""
     problems: dict[str, ProblemError] = {}
     for number, (queue, count) in enumerate(wanted.items(), 1):
-        if (problem := _problem(services, queue, count)) is not None:
+        if (problem := problem_with(services, queue, count)) is not None:
             problems[queue] = problem
         if not number % QUEUES_AT_ONCE:
             yield
@@ -84,7 +84,7 @@ def _room(services: Services, queue: str, count: int) -> int:
     return maximum - pending
 
 
-def _problem(services: Services, queue: str, count: int) -> ProblemError | None:
+def problem_with(services: Services, queue: str, count: int) -> ProblemError | None:
     """The key is for other queues, there is no memory, or the queue is full."""
     if (problem := queue_problem(queue)) is not None:
         return problem

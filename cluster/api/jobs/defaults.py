@@ -379,6 +379,17 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
     )
 
 
+def follows_from_declarations(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
+    """Whether `spec_with_defaults` gives the same result until a declaration changes. Otherwise the
+    result also depends on which tenants exist, or on which queues workers have served."""
+    tenant = WHO.get().tenant
+    if "queue" in given:
+        return bool(tenant) or "." not in spec.queue
+    variants = variants_of(services, tenant, spec.name)
+    is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
+    return not is_routed or serving(variants, DEFAULT_QUEUE) is not None
+
+
 def spec_with_defaults(services: Services, spec: JobSpec, given: frozenset[str]) -> JobSpec | None:
     """`with_defaults` for the fast path, which has read its jobs without the state. `given` is what
     `given_options` said of the request. None: the job needs a default that is not part of a spec,

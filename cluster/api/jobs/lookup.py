@@ -161,6 +161,15 @@ async def _find(services: Services, job_id: int) -> JobView:
     return finished_view(finished)
 
 
+def find_in_memory(services: Services, job_id: int) -> JobView | None:
+    """The job, if it can be found without waiting. The caller checks who may see it."""
+    view = views.job(services.raft.state, job_id)
+    if view is not None or not services.raft.is_whole:
+        return view
+    finished = services.history.get(job_id)
+    return None if finished is None else finished_view(finished)
+
+
 async def answer_of(services: Services, job_id: int) -> wire.JobView:
     """The job as clients see it. Raises unknown_job."""
     return answer(services, await find_job(services, job_id))

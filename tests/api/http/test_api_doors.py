@@ -16,7 +16,6 @@ from aiohttp import web
 from api_fakes import FakeNode
 
 from cluster.api.access import usage
-from cluster.api.jobs import alike_answers
 from cluster.history import HistoryError
 
 BATCH = "/v1/jobs/batch"
@@ -202,7 +201,7 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
     async def unreadable(*asked: object) -> None:
         raise HistoryError("the disk fails")
 
-    monkeypatch.setattr(alike_answers, "plain_answer", lambda *asked: None)
+    monkeypatch.setattr("cluster.api.http.acceptor.plain_answer", lambda *asked: None)
     monkeypatch.setattr("cluster.api.jobs.lookup.find_job", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())

@@ -1,0 +1,205 @@
+"""One job per call on a fast connection: plans and waits answer as the ordinary server does."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+from typing import Any
+
+import msgspec
+import pytest
+from acceptor_rig import RawClient, Served, post
+from api_fakes import until
+
+from cluster.api.http import acceptor, job_waits
+from cluster.api.jobs import one
+
+ORDINARY = "X-Nobody-Knows: this"
+_numbers = count()
+
+
+def request(method: str, path: str, body: Any = None, *more: str) -> bytes:
+    if body is None:
+        return "\r\n".join([f"{method} {path} HTTP/1.1", "Host: here", *more, "", ""]).encode()
+    return method.encode() + post(msgspec.json.encode(body), *more, path=path)[4:]
+
+
+async def ask(served: Served, method: str, path: str, body: Any = None, *more: str) -> Any:
+    """Asks the ordinary server over a connection of its own."""
+    client = await served.connect()
+    client.send(request(method, path, body, *more, ORDINARY))
+    status, _, answer = await client.answer()
+    assert status < 300, answer
+    return answer
+
+
+async def submit(client: RawClient, job: bytes, *more: str) -> tuple[int, Any]:
+    key = f"Idempotency-Key: k{next(_numbers)}"
+    client.send(post(b"[%b]" % job, key, *more, path="/v1/jobs/batch"))
+    status, _, answer = await client.answer()
+    return status, answer
+
+
+async def open_access(served: Served) -> str:
+    first = await ask(served, "POST", "/v1/access/init", {"grace_seconds": 0})
+    return f"Authorization: Bearer {first['key']}"
+
+
+async def new_key(served: Served, admin: str, **fields: Any) -> tuple[str, str]:
+    made = await ask(served, "POST", "/v1/keys", {"name": "k", "role": "admin", **fields}, admin)
+    return f"Authorization: Bearer {made['key']}", made["id"]
+
+
+TRACE = b'"traceparent":"00-%b-%b-01"' % (b"a" * 32, b"b" * 16)
+JOBS = [
+    b'{"name":"t"}',
+    b'{"name":"t","payload":null}',
+    b'{"payload":{ \t "a":"\xc3\xa4"},"name":"t"}',
+    b'{"name":"t","payload":1,%b}' % TRACE,
+    b'{"name":"t","payload":2,"queue":"mail","priority":"high","tags":["a"]}',
+    b'{"name":"t","max_retries":0,"timeout_seconds":5,"retry":{"strategy":"fixed"}}',
+    b'{"name":"t","payload":{"$secret":"a"}}',
+    b'{"name":"t","payload":"\xff"}',
+    b'{"name":"t","payload":%b}' % (b"[" * 300 + b"]" * 300),
+    b'{"name":"t","payload":"%b"}' % (b"x" * 100_000),
+    b'{"name":"t","priority":99}',
+    b'{"name":"t","priority":true}',
+    b'{"name":"t","traceparent":"none"}',
+    b'{"payload":1}',
+]
+
+
+async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served: Served) -> None:
+    for job in JOBS:
+        found = []
+        for more in ((ORDINARY,), (), ()):  # The last one finds the plan of the one before.
+            client = await served.connect()
+            await submit(client, b'{"name":"t"}')
+            status, answer = await submit(client, job, *more)
+            row = served.node.raft.state.tables.jobs.get(int(answer.get("ids", [0])[0] or 0))
+            found.append((status, answer) if row is None else (status, row.kind.spec, row.payload))
+        assert found[0] == found[1] == found[2], job[:80]
+
+
+async def test_a_plan_is_derived_once_for_each_task_and_key(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin, derived, read = await open_access(served), list[bytes](), one.read_few
+    monkeypatch.setattr(one, "read_few", lambda *given: derived.append(given[1]) or read(*given))
+    red, _ = await new_key(served, admin, tenant="red")
+    client = await served.connect()
+    for number in range(12):
+        key, queue = (admin, "default") if number % 2 else (red, "red.default")
+        _, answer = await submit(client, b'{"name":"t%d","payload":%d}' % (number % 3, number), key)
+        job = await ask(served, "GET", f"/v1/jobs/{answer['ids'][0]}", None, admin)
+        assert (job["name"], job["queue"], job["payload"]) == (f"t{number % 3}", queue, number)
+    assert (len(derived), served.acceptor.submitted_total) == (6, 12)
+
+
+@pytest.mark.parametrize("change", ["revoked key", "queue limit", "tenant quota", "rate"])
+async def test_a_change_refuses_the_very_next_job(served: Served, change: str) -> None:
+    admin = await open_access(served)
+    red, key_id = await new_key(served, admin, tenant="red")
+    client = await served.connect()
+    for _ in range(2):
+        assert (await submit(client, b'{"name":"t"}', red))[0] == 201
+    method, path, body, code = {
+        "revoked key": ("DELETE", f"/v1/keys/{key_id}", None, "unauthorized"),
+        "queue limit": ("PATCH", "/v1/queues/red.default", {"jobs_max": 2}, "queue_full"),
+        "tenant quota": ("PUT", "/v1/tenants/red", {"jobs": 2}, "quota_exceeded"),
+        "rate": ("PUT", "/v1/tenants/red", {"submissions_per_minute": 2}, "quota_exceeded"),
+    }[change]
+    other = await served.connect()
+    other.send(request(method, path, body, admin))
+    assert (await other.head())[0] < 300
+    assert code in str((await submit(client, b'{"name":"t"}', red))[1])
+    assert len(served.node.raft.state.tables.jobs) == 2
+
+
+async def test_a_new_declaration_applies_to_the_very_next_job(served: Served) -> None:
+    client = await served.connect()
+    for retries in (7, 9):
+        await submit(client, b'{"name":"t"}')
+        declared = {"queues": ["default"], "tasks": {"t": {"max_retries": retries}}}
+        await ask(served, "POST", "/v1/tasks", declared)
+        _, answer = await submit(client, b'{"name":"t"}')
+        assert (await ask(served, "GET", f"/v1/jobs/{answer['ids'][0]}"))["max_retries"] == retries
+
+
+async def test_a_connection_becomes_fast_again_after_a_refusal(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(acceptor, "REQUESTS_AFTER_REFUSAL", 2)
+    client = await served.connect()
+    await submit(client, b'{"name":"t","unique_key":"u"}')
+    for _ in range(5):
+        assert (await submit(client, b'{"name":"t"}'))[0] == 201
+    assert served.acceptor.submitted_total == 3
+
+
+async def waiting(served: Served, *more: str, seconds: float = 200) -> RawClient:
+    client = await served.connect()
+    client.send(request("GET", f"/v1/jobs/1?wait={seconds}", None, *more))
+    await until(lambda: served.acceptor.waits._waiting)
+    return client
+
+
+@pytest.mark.parametrize("end", ["none", "timeout", "late timeout", "cancelled"])
+async def test_a_wait_is_answered_as_by_the_ordinary_server(
+    served: Served, end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_waits, "LOOK_S", 0.005 if end == "late timeout" else 0.5)
+    client = await served.connect()
+    await submit(client, b'{"name":"t","payload":[1]}')
+    if end == "cancelled":
+        client = await waiting(served)
+        await ask(served, "POST", "/v1/jobs/1/cancel", {})
+    else:
+        client.send(request("GET", "/v1/jobs/1" + ("" if end == "none" else "?wait=0.02")))
+    status, headers, body = await client.answer()
+    assert (served.acceptor.waits.answered_total, served.node.waiters._waiting) == (1, {})
+    client.send(request("GET", "/v1/jobs/1", None, ORDINARY))
+    expected = await client.answer()
+    assert (status, {**headers, "Date": ""}, body) == (
+        200,
+        {**expected[1], "Date": ""},
+        expected[2],
+    )
+
+
+@pytest.mark.parametrize("query", ["", "?wait=200"])
+async def test_a_wait_shows_no_more_than_the_key_may_see(served: Served, query: str) -> None:
+    admin = await open_access(served)
+    await submit(await served.connect(), b'{"name":"t"}', admin)
+    red, _ = await new_key(served, admin, tenant="red")
+    for path, more, status in (("1", (red,), 404), ("1", (), 401), ("999", (admin,), 404)):
+        client = await served.connect()
+        client.send(request("GET", f"/v1/jobs/{path}{query}", None, *more))
+        assert (await client.answer())[0] == status
+
+
+@pytest.mark.parametrize("look_s", [0.005, 1_000])
+async def test_a_wait_tells_nothing_after_its_key_was_revoked(
+    served: Served, look_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_waits, "LOOK_S", look_s)
+    admin = await open_access(served)
+    key, key_id = await new_key(served, admin)
+    await submit(await served.connect(), b'{"name":"t"}', key)
+    client, other = await waiting(served, key), await served.connect()
+    other.send(request("DELETE", f"/v1/keys/{key_id}", None, admin))
+    assert (await other.head())[0] < 300
+    if look_s > 1:  # The job ends before the next check of the keys.
+        await ask(served, "POST", "/v1/jobs/1/cancel", {}, admin)
+    assert (await client.answer())[0] == 401
+
+
+async def test_a_wait_ends_with_its_client_and_with_the_node(served: Served) -> None:
+    await submit(await served.connect(), b'{"name":"t"}')
+    (await waiting(served)).close()
+    await until(lambda: not served.node.waiters._waiting)
+    client = await waiting(served)
+    closing = asyncio.create_task(served.acceptor.close(60.0))
+    assert (await client.answer())[2]["status"] == "pending"
+    await client.ended()
+    await closing
