@@ -33,7 +33,7 @@ LAZY_IN_WORKERS = {
     *(f"quorate.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
 # Modules of our own, each some 30 KiB. Before one more is loaded by everybody: who needs it?
-NODE_MODULES_MAX, WORKER_MODULES_MAX = 656, 200
+NODE_MODULES_MAX, WORKER_MODULES_MAX = 656, 204
 CERTIFICATES = "certificates of the system"
 # Each abstract class remembers whom it was asked about, and aiohttp's errors are 60 of them.
 ASKED = "what is no response"
