@@ -15,10 +15,13 @@ out of it. What the job gives comes in variables of the environment.
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import sys
 import threading
+import zlib
+from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
@@ -34,6 +37,7 @@ class Attached:
         self._mark = os.environ.get("QUORATE_MARK", "")
         self._lock = threading.Lock()
         self._said = 0
+        self._result_sum: int | None = None
         self.is_attached = bool(self._mark)
         self.id = os.environ.get("QUORATE_JOB_ID", "")
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
@@ -59,6 +63,12 @@ class Attached:
     def result(self, value: Any) -> None:
         """What the job returns if the program then ends with exit code 0: any JSON value."""
         self.say("result", value)
+
+    def _close(self, pid: int) -> None:
+        """Writes the closing line: the checksum of the result, which the log may have lost."""
+        if pid == os.getpid():  # A forked child inherits the exit handler.
+            with suppress(OSError, ValueError):  # The program may have closed its output.
+                self.say("closed", self._result_sum)
 
     def fail(self, message: str, retry: bool | float = True) -> None:
         """Ends the program, and fails the job. `retry`: False for never again, or after how many
@@ -88,6 +98,10 @@ class Attached:
             return
         sys.stdout.flush()
         with self._lock:
+            if what == "result":
+                if self._result_sum is None:
+                    atexit.register(self._close, os.getpid())
+                self._result_sum = zlib.crc32(text.encode("ascii"))
             self._said += 1
             head = f"{self._mark}{os.getpid():x}-{self._said:x}"
             size = LINE_BYTES_MAX - len(head)

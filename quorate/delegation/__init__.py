@@ -1,1 +1,1 @@
-"""Work that other engines do for a job: containers, Kubernetes, Dask, Ray."""
+"""Runs jobs on external engines: Docker, Podman, Kubernetes, Dask and Ray."""

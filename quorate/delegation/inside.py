@@ -1,9 +1,9 @@
-"""Runs a function of an application as the program of a container, a pod or a job at Ray:
+"""Runs a task's function as the program of a container, a pod, or a Ray or Dask job:
 
     python -m quorate.delegation.inside shop resize
 
-What is there has the application and this package. The function runs as in a process of a worker,
-by the same code. What that would tell its worker goes to the job by `quorate.attached`.
+The application and Quorate have to be installed there. The function is run by the code that a
+worker's child processes use. Messages for the worker are sent through `quorate.attached`.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from ..attached import Attached, attach
 from ..executors import process_wire as wire
 from ..executors.process_child import Process
 
-STOP_SECONDS = 2  # for a function that looks at `ctx.cancelled`
-STOPPED = 143  # 128 and SIGTERM
+STOP_SECONDS = 2  # The time for a function to notice `ctx.cancelled`.
+STOPPED = 143  # 128 + SIGTERM
 NO_STEPS = (
-    "steps and waits are saved by workers: begin this job by `ctx.call` from a function there, or "
-    "keep where it is with ctx.checkpoint"
+    "Steps and waits are not available in a function that runs on an external engine. Call this "
+    "task with ctx.call from a durable function, or save its progress with ctx.checkpoint."
 )
 
 
 class WorkerHere:
-    """What a process has for a worker; it is this one."""
+    """Plays the worker's part of the process protocol, within the same process."""
 
     def __init__(self, link: socket.socket, job: Attached) -> None:
         self._link = link
@@ -43,16 +43,16 @@ class WorkerHere:
             self._link.sendall(wire.framed(message))
 
     def serve(self, module: str, name: str) -> None:
-        """Runs the function once. In a thread, as functions expect the main one."""
+        """Requests one run. This runs in a thread, because the function needs the main thread."""
         path = os.path.abspath(sys.argv[0])  # noqa: PTH100 - as the process reads it
         self.send(wire.Begin([module], path, sys.path, logging.INFO))
         while (message := self._read()) is not None:
             if isinstance(message, wire.Ready) and not message.error:
-                # What the function logs comes by its context.
+                # The function's log records arrive through its context.
                 logging.getLogger().handlers[:] = [logging.NullHandler()]
                 self.send(self._run(module, name))
             elif isinstance(message, wire.Ready):
-                self._fail("", f"{module} cannot be imported there: {message.error}", retry=False)
+                self._fail("", f"The engine cannot import {module}: {message.error}", retry=False)
                 break
             elif isinstance(message, wire.Ended):
                 self._end(message)
@@ -119,7 +119,7 @@ class WorkerHere:
         return bytes(parts)
 
     def stop(self, *_: object) -> None:
-        """The container is to end: the function may look up, and then it is too late."""
+        """Handles SIGTERM: tells the function to stop, and exits shortly afterwards."""
         self.send(wire.Stop())
         signal.signal(signal.SIGALRM, lambda *_: os._exit(STOPPED))
         signal.alarm(STOP_SECONDS)

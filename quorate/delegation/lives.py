@@ -1,9 +1,9 @@
-"""Which run of the outside work a job is at, as its cluster has it.
+"""Records the runs of a job's external work in the cluster.
 
-A *life* is one run: from its name, which is on a majority of disks before the engine hears it, to
-its end. A worker that died is followed by one that goes on with the same life. After an end that
-was told to the cluster, a retry begins the next one. Both are saved like steps of functions, so
-people see them there, and a loss of the worker uses up no retry.
+A *life* is one run. It starts when its name is committed, before the engine hears that name, and
+finishes when its outcome is saved. If a worker dies, the next worker continues the same life
+without using a retry. Once the cluster knows the outcome, a retry starts the next life. The start
+and the outcome are saved as steps of a durable function, so users see them among the job's steps.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ..context import Context
 from ..durable.store import Said
 from ..wire.durable import StepView
 
-LARGE_BYTES = 64 << 10  # the cluster keeps smaller outputs of any job
-RUN = "run"  # begins the names under which the cluster has it
+LARGE_BYTES = 64 << 10  # The cluster stores smaller outputs itself.
+RUN = "run"  # The first part of the step names.
 _NAME = re.compile(r"quorate-(\d+)-([0-9a-f]{8})-(\d+)-[0-9a-f]{6}", re.ASCII)
 
 
 class Begun(msgspec.Struct):
-    """`name` is that of the outside work, `mark` what its program says something by, and `where`
-    the engine that has it."""
+    """`name` identifies the work, `mark` prefixes the program's messages, and `where` identifies
+    the engine."""
 
     name: str
     mark: str
@@ -37,8 +37,8 @@ class Begun(msgspec.Struct):
 
 
 class Outcome(msgspec.Struct, omit_defaults=True):
-    """How a life ended. `failures` and `restarts` are the job's at that moment: they have changed
-    once the cluster knows of the end. `retry`: whether, or after how many seconds."""
+    """How a life ended. `failures` and `restarts` are the job's counts at that time; they change
+    once the cluster knows the outcome. `retry` is a boolean or a delay in seconds."""
 
     failures: int = 0
     restarts: int = 0
@@ -46,18 +46,17 @@ class Outcome(msgspec.Struct, omit_defaults=True):
     error: str = ""
     error_type: str = ""
     retry: bool | float = True
-    postpones: bool = False  # it was only too early
+    postpones: bool = False  # The program asked to be deferred.
 
 
 def job_mark(job_number: int, created_at: datetime | None) -> str:
-    """Numbers of jobs return after a restore, and other clusters have them, too; times do not."""
+    """Distinguishes jobs with the same id, which occur after a restore and in other clusters."""
     told = "" if created_at is None else created_at.isoformat()
     return blake2b(f"{job_number} {told}".encode(), digest_size=4).hexdigest()
 
 
 class Name(NamedTuple):
-    """That of outside work, with what it says. Another run of the same number, after people had the
-    job repeated, has another end."""
+    """The parsed name of external work. Its random suffix differs if the job is run again."""
 
     text: str
     job_number: int
@@ -71,29 +70,29 @@ class Name(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> Name | None:
-        """None for what is not ours."""
+        """Returns None if Quorate did not create this name."""
         parts = _NAME.fullmatch(text)
         return None if parts is None else cls(text, int(parts[1]), parts[2], int(parts[3]))
 
     def key(self, part: str = "") -> bytes:
-        """Under which the cluster has its beginning, or its "end"."""
+        """The name of the step that records the start, or with "end" the outcome."""
         return _key(self.number, part)
 
 
 class Life:
-    """The latest one of a job, or the one that begins now."""
+    """A job's current life, or the life that is about to start."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._function = context.function()
-        self._function.expects_past = False  # nothing is done again here, so all of it is new
-        self._count = 0  # of what is saved
+        self._function.expects_past = False  # No step is replayed here.
+        self._count = 0  # Saved steps.
         self._restarts = 0
         self._created_at: datetime | None = None
-        self.logged: list[int] = []  # ended attempts whose log the cluster has kept
+        self.logged: list[int] = []  # Finished attempts whose log the cluster has stored.
         self.number = 1
         self.begun: Begun | None = None
-        self.outcome: Outcome | None = None  # that nobody was told of
+        self.outcome: Outcome | None = None  # Saved, but not yet reported as the job's end.
 
     @classmethod
     async def of(cls, context: Context) -> Life:
@@ -126,8 +125,8 @@ class Life:
         return not outcome.postpones and told == (self._context.failures, self._restarts)
 
     async def begin(self, where: str) -> Begun:
-        """Before the engine hears of it. An attempt that goes on with it says so: it has come
-        further than those before it."""
+        """Saves the name before the engine hears it. An adopting attempt saves a step too, which
+        counts as progress."""
         context = self._context
         if self.begun is None:
             mark = job_mark(context.job_number, self._created_at)
@@ -139,7 +138,7 @@ class Life:
         return self.begun
 
     async def end(self, outcome: Outcome) -> None:
-        """Before anything is removed. What is too large for the cluster is stored before."""
+        """Saves the outcome before the work is removed. A large output is stored externally."""
         text = payloads.encode_result(outcome.output)
         if len(text) > LARGE_BYTES:
             kept = await self._function.store.keep_output(text)

@@ -1,4 +1,4 @@
-"""Which other engines a worker gives jobs to, beside that for containers."""
+"""The external engines that a worker is configured to use."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from .containers.spec import ContainerRules
 
 
 class Engines(msgspec.Struct, frozen=True):
-    """`kubernetes`: the namespace for its Jobs. `ray`: the address of its dashboard, such as
-    http://head:8265. `dask`: that of a scheduler, such as tcp://scheduler:8786. Without them there
-    is no such task."""
+    """`kubernetes` is the namespace for Jobs. `ray` is the address of Ray's dashboard, such as
+    http://head:8265. `dask` is the address of a scheduler, such as tcp://scheduler:8786. A worker
+    offers only the tasks whose field is set."""
 
     kubernetes: str = ""
     ray: str = ""
@@ -18,13 +18,13 @@ class Engines(msgspec.Struct, frozen=True):
 
 
 def reached(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
-    """Whether jobs can be given to each."""
+    """Whether each engine is configured."""
     named = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
     return {"container": bool(containers.images), **named}
 
 
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:
-    """Raises QuorateError if one cannot be there, and says what is missing."""
+    """Raises QuorateError if a configured engine cannot be used."""
     if containers.images:
         from .containers.api import require_engine
 

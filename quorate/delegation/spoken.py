@@ -1,24 +1,26 @@
-"""What a program and its job say to each other: see `quorate.attached`, which is the other end.
+"""The worker's side of the stdout protocol; `quorate.attached` is the program's side.
 
-The way in is the environment, the way out are marked lines between others of its output.
+Input reaches the program in environment variables. Messages come back as marked lines in its log.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import zlib
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-PART_BYTES = 96 * 1024  # of a variable, which may have 128 KiB on Linux
-INPUT_BYTES_MAX = 1 << 20  # of all: Linux takes 2 MiB, with the command and what else it is given
-BEGUN_MAX = 100  # messages of several lines that are not complete; a program may die in the middle
+PART_BYTES = 96 * 1024  # Linux limits one environment variable to 128 KiB.
+INPUT_BYTES_MAX = 1 << 20  # Linux limits the environment and the arguments together to 2 MiB.
+BEGUN_MAX = 100  # Incomplete messages that are kept; a process may die in the middle of one.
+RESULT_PREFIX = '{"result"'
 
 
 class Failure(NamedTuple):
-    """`kind`: the type of the exception. `retry`: whether, or after how many seconds."""
+    """`kind` is the exception's type. `retry` is a boolean or a delay in seconds."""
 
     kind: str
     message: str
@@ -26,7 +28,8 @@ class Failure(NamedTuple):
     postpones: bool = False
 
 
-FORMS: Mapping[str, Any] = {  # of what is not any JSON
+FORMS: Mapping[str, Any] = {  # The types of messages. Others may be any JSON value.
+    "closed": int,
     "progress": tuple[float | None, str | None],
     "used": tuple[str, Annotated[int, msgspec.Meta(ge=0)]],
     "failure": Failure,
@@ -35,26 +38,34 @@ _LINE = re.compile(r"([0-9a-f-]{3,40})([+.])(.*)", re.DOTALL)
 
 
 def variables_of(name: str, value: Any) -> Mapping[str, str]:
-    """A JSON value as parts of a bearable size. In ASCII, as images may have any encoding."""
+    """Splits a value over numbered variables, as ASCII JSON because images vary in encoding."""
     text = json.dumps(value, separators=(",", ":"))
     starts = range(0, len(text), PART_BYTES)
     return {f"{name}_{n}": text[at : at + PART_BYTES] for n, at in enumerate(starts)}
 
 
 class Spoken:
-    """Takes what was said out of the lines."""
+    """Extracts the program's messages from its log lines."""
 
     def __init__(self, mark: str) -> None:
         self._mark = mark
         self._begun: dict[str, list[str]] = {}
+        self._is_result_damaged = False
+        self.result_sums: set[int] = set()  # The checksums of the results that have arrived.
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether more is to come of what was said last."""
+        """Whether a message of several lines is still incomplete."""
         return bool(self._begun)
 
+    @property
+    def has_broken_result(self) -> bool:
+        """Whether the latest result message is incomplete or could not be parsed."""
+        begun = (parts[0] for parts in self._begun.values())
+        return self._is_result_damaged or any(each.startswith(RESULT_PREFIX) for each in begun)
+
     def read(self, line: str) -> tuple[str | None, Mapping[str, Any]]:
-        """What people see of the line, None if that is nothing; and what is complete with it."""
+        """Returns the text to show (None if there is none) and the message that the line ends."""
         shown, mark, rest = line.partition(self._mark)
         said = _LINE.fullmatch(rest) if mark else None
         if said is None:
@@ -68,17 +79,21 @@ class Spoken:
             return shown or None, {}
         del self._begun[number]
         try:
-            return shown or None, _understood("".join(parts))
-        except (ValueError, RecursionError) as error:  # or the engine has lost a line
-            return f"{shown}[what the program said to its job is not understood: {error}]", {}
+            message = _understood("".join(parts))
+        except (ValueError, RecursionError) as error:  # The engine may have lost a line.
+            self._is_result_damaged |= parts[0].startswith(RESULT_PREFIX)
+            return f"{shown}[quorate: a message from the program is not understood: {error}]", {}
+        if "result" in message:
+            self.result_sums.add(zlib.crc32("".join(parts).encode(errors="replace")))
+            self._is_result_damaged = False
+        return shown or None, message
 
 
 def _understood(text: str) -> Mapping[str, Any]:
-    """Raises ValueError. Text that UTF-8 cannot hold, as in names of files, is let in: results may
-    have it."""
+    """Raises ValueError. Lone surrogates are accepted, because file names can contain them."""
     message = json.loads(text, parse_constant=_refuse_constant)
     if not isinstance(message, dict):
-        raise ValueError("it is no object")
+        raise ValueError("expected a JSON object")
     return {
         what: msgspec.convert(value, FORMS[what]) if what in FORMS else value
         for what, value in message.items()
@@ -86,4 +101,4 @@ def _understood(text: str) -> Mapping[str, Any]:
 
 
 def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is no number in JSON")
+    raise ValueError(f"{name} is not a valid JSON number")

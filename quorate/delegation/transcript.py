@@ -1,8 +1,8 @@
-"""What outside work writes, on its way to the job: its log, progress, checkpoints and result.
+"""Turns a program's output into the job's log, progress, checkpoints and result.
 
-Lines and the place behind them are handed on together, once a second, so that they reach the
-cluster together. An attempt that comes later reads the last ones again, without showing them: from
-there it knows the end of the output, and what the program had said of its result.
+Once a second, new lines and the log position after them are sent to the cluster together. A later
+attempt reads the last lines again without showing them. That restores the end of the output and
+any result that the program has already reported.
 """
 
 from __future__ import annotations
@@ -19,19 +19,22 @@ from ..context import Context
 from .lives import Outcome
 from .spoken import Spoken
 
-TAIL_CHARS = 8 * 1024  # of each stream, in the output
-AGAIN_CHARS = 2 * TAIL_CHARS  # that a later attempt reads again
-AGAIN_LINES = 100_000  # behind a result; what comes then is only counted
+TAIL_CHARS = 8 * 1024  # How much of each stream the job's output contains.
+AGAIN_CHARS = 2 * TAIL_CHARS  # How much a later attempt reads again.
+AGAIN_LINES = 100_000  # Lines that are tracked after a result. Further lines are only counted.
 INTERVAL_SECONDS = 1.0
 FIRST_SECONDS = 0.05
+GAP_NOTICE = "[quorate: the engine has discarded part of the log, so lines may be missing here]"
 
 
 class Place(msgspec.Struct, omit_defaults=True):
-    """The checkpoint of an attempt, `by` its number. After `after`, `shown` lines were shown, the
-    first `before` of them in the logs of earlier attempts. `own`: of the program.
+    """The checkpoint that attempt number `by` has saved.
 
-    The cluster keeps the log of an attempt when it ends. Until then the leader has it in memory, so
-    it is lost if the leader dies together with the worker: then only those `before` are there."""
+    `shown` lines after the position `after` have been shown, the first `before` of them in the logs
+    of earlier attempts. `own` is the program's own checkpoint.
+
+    The cluster stores an attempt's log when the attempt ends. Until then the log is in the leader's
+    memory. If the leader and the worker die together, only the `before` lines remain."""
 
     run: int = 0
     after: str = ""
@@ -40,7 +43,10 @@ class Place(msgspec.Struct, omit_defaults=True):
     by: int = 0
     progress: tuple[float | None, str | None] | None = None
     own: Any = None
-    missed_at: float = 0.0  # since when no worker came that reaches the engine
+    missed_at: float = 0.0  # Since when the job has waited for a worker that reaches its engine.
+    after_rest: str = ""  # The position from its "@" on. Older workers cannot parse that part.
+    first: str = ""  # The position of the first line after `after`, to detect log rotation.
+    has_result: bool = False  # The program has reported a result.
 
 
 class _Kept(NamedTuple):
@@ -49,7 +55,7 @@ class _Kept(NamedTuple):
 
 
 class Tail:
-    """The end of a stream."""
+    """The last lines of a stream."""
 
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
@@ -66,12 +72,12 @@ class Tail:
         return "".join(f"{line}\n" for line in self._lines)
 
     def last(self) -> str:
-        """For messages."""
+        """The last line that is not blank, for error messages."""
         return next((line.strip()[:300] for line in reversed(self._lines) if line.strip()), "")
 
 
 def place_of(context: Context) -> Place:
-    """What the attempt before has left."""
+    """The checkpoint of the previous attempt."""
     try:
         return msgspec.convert(context.last_checkpoint or {}, Place)
     except msgspec.ValidationError:
@@ -79,10 +85,20 @@ def place_of(context: Context) -> Place:
 
 
 class Transcript:
-    """Of one attempt."""
+    """The output that one attempt has read."""
 
-    def __init__(self, context: Context, run: int, mark: str, logged: Container[int]) -> None:
-        """`logged`: the attempts whose log is kept. What only another one has shown is new."""
+    def __init__(
+        self,
+        context: Context,
+        run: int,
+        mark: str,
+        logged: Container[int],
+        *,
+        needs_result: bool = False,
+    ) -> None:
+        """`logged` has the attempts whose log is stored. Lines of other attempts are repeated."""
+        self._needs_result = needs_result
+        self._mark = mark
         self._context = context
         left = place_of(context)
         self._at = Place(run, own=left.own)
@@ -90,15 +106,17 @@ class Transcript:
             before = left.shown if left.by in logged else left.before
             self._at = msgspec.structs.replace(left, missed_at=0.0, before=before)
         self._at.by = context.attempt
-        self.place = self._at.after  # behind the last line that was read here
-        self._hidden = self._at.before  # lines to come that are in the logs of others
+        self.place = self._at.after + self._at.after_rest  # After the last line that was read.
+        self._hidden = self._at.before  # Coming lines that earlier attempts have already shown.
+        self._expected = self._at.first  # Empty once this attempt has read a line.
+        self._closing_sum: int | None = None  # The result's checksum in the closing line.
         self._again: deque[_Kept] = deque()
         self._again_chars = 0
         self._uncounted = 0
         self._spoken = Spoken(mark)
-        self._said: dict[str, Any] = {}  # how it ends
+        self._said: dict[str, Any] = {}  # The result or the failure.
         self._out, self._err = Tail(), Tail()
-        self._lines: list[str] = []  # not handed on yet
+        self._lines: list[str] = []  # Not yet sent to the cluster.
         self._timer: asyncio.TimerHandle | None = None
         self._next_at = 0.0
         if self._at.progress is not None:
@@ -106,17 +124,36 @@ class Transcript:
 
     @property
     def own(self) -> Any:
-        """The program's checkpoint, for the next one."""
+        """The program's own checkpoint, which the next run receives."""
         return self._at.own
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the program's closing line and the result that it refers to have arrived."""
+        return self._closing_sum in self._spoken.result_sums
+
     def begin_anew(self) -> None:
-        """The work has only begun, so nobody has read anything of it."""
+        """Starts from the beginning of the log, because the work has just been created."""
         self._at = Place(self._at.run, own=self._at.own, by=self._at.by)
-        self.place, self._hidden = "", 0
+        self.place, self._hidden, self._expected = "", 0, ""
         self._change()
 
-    def take(self, text: str, place: str, *, is_error: bool = False) -> None:
-        """The next line."""
+    def _restart(self) -> None:
+        """Forgets the output of a program that the engine has interrupted and started again."""
+        self._spoken, self._said = Spoken(self._mark), {}
+        self._out, self._err = Tail(), Tail()
+        self._closing_sum = None
+        self._at.has_result = False
+
+    def take(
+        self, text: str, place: str, *, is_error: bool = False, is_restart: bool = False
+    ) -> None:
+        """Processes the next line of the log."""
+        if self._expected and place != self._expected:
+            # The lines that earlier attempts have shown will not come again, so hide none.
+            self._hidden = self._at.before = 0
+            self._lines.append(GAP_NOTICE)
+        self._expected = ""
         shown, said = self._spoken.read(text)
         is_hidden = self._hidden > 0
         self._hidden -= is_hidden
@@ -125,8 +162,10 @@ class Transcript:
             (self._err if is_error else self._out).add(shown)
             if not is_hidden:
                 self._lines.append(shown)
+        if is_restart:
+            self._restart()
         self._hear(said, is_hidden=is_hidden)
-        self._keep(place, len(shown or "") + 1)  # what was said is not shown again
+        self._keep(place, len(shown or "") + 1)  # Protocol messages do not count as output.
         if not is_hidden:
             self._change()
 
@@ -134,6 +173,10 @@ class Transcript:
         for what, value in said.items():
             if what in ("result", "failure"):
                 self._said[what] = value
+                self._at.has_result |= what == "result"
+            elif what == "closed":
+                self._closing_sum = value
+                self._at.has_result = True
             elif what == "progress" and not is_hidden:
                 fraction, message = value
                 self._at.progress = fraction, message
@@ -144,20 +187,22 @@ class Transcript:
                 self._context.used(*value)
 
     def _keep(self, place: str, size: int) -> None:
-        """Whoever comes later begins behind what is not needed any more."""
+        """Moves the resume position past the lines that a later attempt will not need."""
         if self._uncounted or len(self._again) >= AGAIN_LINES:
             self._uncounted += 1
             return
         self._again.append(_Kept(place, size))
         self._again_chars += size
-        if self._said or self._spoken.is_unfinished:
+        if self._said or self._at.has_result or self._spoken.is_unfinished:
             return
         while self._again_chars > AGAIN_CHARS:
-            self._at.after, size = self._again.popleft()
+            passed, size = self._again.popleft()
+            self._at.after, at, rest = passed.partition("@")
+            self._at.after_rest = at + rest
             self._again_chars -= size
             self._at.before -= self._at.before > 0
 
-    # -- handing on ------------------------------------------------------------------------------
+    # -- reporting -------------------------------------------------------------------------------
 
     def _change(self) -> None:
         if self._timer is None:
@@ -167,39 +212,60 @@ class Transcript:
 
     def _hand_on(self) -> None:
         self._timer = None
-        now = asyncio.get_running_loop().time()  # that all jobs of a worker do it together
+        now = asyncio.get_running_loop().time()  # All jobs of a worker report at the same time.
         self._next_at = (now // INTERVAL_SECONDS + 1) * INTERVAL_SECONDS
         lines, self._lines = self._lines, []
         if lines:
             self._context.log("\n".join(lines))
         self._at.shown = len(self._again) + self._uncounted + self._hidden
+        self._at.first = self._again[0].place if self._again else self._expected
         try:
             self._context.checkpoint(msgspec.to_builtins(self._at))
         except CheckpointTooLarge as error:
-            self._context.log(f"the program's checkpoint is not kept: {error}")
+            self._context.log(f"[quorate: the program's checkpoint was not saved: {error}]")
             self._at.own = None
             self._context.checkpoint(msgspec.to_builtins(self._at))
         self._context.hurry_checkpoint()
 
     def close(self) -> None:
-        """Hands on what is left."""
+        """Sends the remaining lines."""
         if self._timer is not None:
             self._timer.cancel()
             self._hand_on()
 
     # -- the end ---------------------------------------------------------------------------------
 
-    def outcome(self, exit_code: int, reason: str, *, retry: bool) -> Outcome:
-        """What the program has said counts where it fits how it ended."""
+    def outcome(self, exit_code: int, reason: str, *, retry: bool, log_error: str = "") -> Outcome:
+        """A reported result or failure counts only if it agrees with how the program ended."""
         if not exit_code and not reason:
+            if why := self._why_result_is_unknown(log_error):
+                return Outcome(error=f"The program exited with code 0, but {why}")
             if "result" in self._said:
                 return Outcome(output=self._said["result"])
             output = {"exit_code": 0, "stdout": self._out.text(), "stderr": self._err.text()}
             return Outcome(output=output)
         if "failure" in self._said and not reason:
             kind, message, again, postpones = self._said["failure"]
-            told = message or kind or "it failed"
-            return Outcome(error=told, error_type=kind, retry=again, postpones=postpones)
+            text = message or kind or "The program reported a failure."
+            return Outcome(error=text, error_type=kind, retry=again, postpones=postpones)
+        text = reason or f"The program ended with exit code {exit_code}"
+        if log_error and not reason:
+            return Outcome(error=f"{text}, and its log cannot be read: {log_error}", retry=retry)
         last = self._err.last() or self._out.last()
-        told = reason or f"it ended with exit code {exit_code}"
-        return Outcome(error=f"{told}: {last}" if last else told, retry=retry)
+        return Outcome(error=f"{text}: {last}" if last else text, retry=retry)
+
+    def _why_result_is_unknown(self, log_error: str) -> str:
+        """Empty if the log shows reliably what the result is, or that there is none."""
+        if self.is_closed:
+            return ""
+        if log_error:
+            return f"its log cannot be read, so its result is unknown: {log_error}"
+        is_missing = "result" not in self._said and (self._at.has_result or self._needs_result)
+        if is_missing or self._closing_sum is not None or self._spoken.has_broken_result:
+            return (
+                "its result is missing from its log or is damaged. The engine may have rotated "
+                "the log: print less after reporting the result, or raise the engine's log limit."
+            )
+        if self._expected:
+            return "its log cannot be read, so its result is unknown: the engine has discarded it."
+        return ""

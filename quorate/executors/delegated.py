@@ -22,6 +22,9 @@ class Delegated(Executor):
     looks_after = False
     """Whether it implements `left` and `discard`, for work whose worker has died."""
 
+    needs_result = False
+    """Whether every program that it runs reports a result, as the runner of functions does."""
+
     def __init__(self, tools: Tools) -> None:
         self.staying: set[int] = set()  # they have a grace to end, and are not hanging in it
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -47,12 +50,18 @@ class Delegated(Executor):
         self._tasks.add(task)
         self.staying.add(context.job_number)
         try:
-            return await run(context, engine, payload, grace_seconds=grace_seconds)
+            return await run(
+                context,
+                engine,
+                payload,
+                grace_seconds=grace_seconds,
+                needs_result=self.needs_result,
+            )
         except asyncio.CancelledError:
             if not self._is_leaving or context.cancelled:
                 raise asyncio.CancelledError from None  # where it waited tells nobody anything
             task.uncancel()
-            raise RetryLater(0, "its worker stops, and another one goes on with it") from None
+            raise RetryLater(0, "The worker is stopping. Another worker will take over.") from None
         finally:
             self.staying.discard(context.job_number)
             self._tasks.discard(task)

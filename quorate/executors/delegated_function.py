@@ -31,6 +31,7 @@ class DelegatedFunction(Executor):
                 "define it in a module, not in the program itself or a function"
             )
         self._job = job(tools)
+        self._job.needs_result = True
         self.staying = self._job.staying
         program = [*PROGRAM, module, task.name]
         if "image" in task.runs_in:  # it may have a program of its own

@@ -42,7 +42,7 @@ class KubernetesJob(Delegated):
         context = get_context()
 
         def tell(text: str) -> None:
-            context.progress(message=text or "its program runs")
+            context.progress(message=text or "The program is running.")
 
         engine = KubernetesEngine(self._api, asked, tell)
         return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)

@@ -54,6 +54,8 @@ class FakeKubernetes:
         self.created: Counter[str] = Counter()
         self.asked: set[tuple[str, str]] = set()  # resources and verbs, as roles name them
         self.faults: list[tuple[int, dict[str, str]]] = []
+        self.log_faults: list[tuple[int, str]] = []  # Status and body for the next log requests.
+        self.suspends_new_jobs = False  # As Kueue does.
         self.jobs: dict[str, Object] = {}
         self.pods: dict[str, Pod] = {}
         self._version = 100
@@ -99,6 +101,24 @@ class FakeKubernetes:
         pod.condition("DisruptionTarget", "True", "DeletionByPodGC", "PodGC: node not found")
         await self._remove_pod(pod, 0)
 
+    async def suspend(self, name: str) -> None:
+        """Deletes the Job's pod, which does not count as a failure."""
+        job = self.jobs[name]
+        job["spec"]["suspend"] = True
+        job["status"]["conditions"] = [{"type": "Suspended", "status": "True"}]
+        await self._remove_pod(self.pod_of(name), 5)
+
+    def resume(self, name: str) -> None:
+        job = self.jobs[name]
+        job["spec"]["suspend"] = False
+        job["status"]["conditions"] = [{"type": "Suspended", "status": "False"}]
+        self._make_pod(job)
+
+    async def exceed_deadline(self, name: str) -> None:
+        failed = {"type": "Failed", "status": "True", "reason": "DeadlineExceeded"}
+        self.jobs[name]["status"]["conditions"] = [failed]
+        await self._remove_pod(self.pod_of(name), 0)
+
     # -- objects and what happens to them --------------------------------------------------------
 
     @staticmethod
@@ -125,18 +145,20 @@ class FakeKubernetes:
         job = self.jobs.get(self._job_of(pod))
         if job is None or not pod.is_over:
             return
-        is_good = pod.seen["status"]["phase"] == "Succeeded"
+        is_deleted = "deletionTimestamp" in pod.seen["metadata"]
+        is_good = pod.seen["status"]["phase"] == "Succeeded" and not is_deleted
         self._end_job(job, "Complete" if is_good else "Failed")
 
     def _end_job(self, job: Object, kind: str) -> None:
         """Of a Job with `backoffLimit: 0` its first pod is the last."""
-        if job["status"].get("conditions"):
+        conditions = job["status"].get("conditions", [])
+        if any(each["status"] == "True" for each in conditions):  # It has ended or is suspended.
             return
         told = {"type": kind, "status": "True"}
         if kind == "Failed":
             text = "Job has reached the specified backoff limit"
             told |= {"reason": "BackoffLimitExceeded", "message": text}
-        job["status"]["conditions"] = [told]
+        job["status"]["conditions"] = [*conditions, told]
         self._happened("MODIFIED", job)
         if (seconds := job["spec"].get("ttlSecondsAfterFinished")) is not None:
             self._spawn(self._expire(job, seconds))
@@ -208,8 +230,17 @@ class FakeKubernetes:
         job["status"] = {}
         self.jobs[name] = job
         self._happened("ADDED", job)
-        template = job["spec"]["template"]
-        own |= {"job-name": name, "batch.kubernetes.io/job-name": name}
+        if self.suspends_new_jobs:
+            job["spec"]["suspend"] = True
+            job["status"]["conditions"] = [{"type": "Suspended", "status": "True"}]
+        else:
+            self._make_pod(job)
+        return web.json_response(job, status=201)
+
+    def _make_pod(self, job: Object) -> None:
+        name, template = job["metadata"]["name"], job["spec"]["template"]
+        own = job["spec"]["selector"]["matchLabels"]
+        own = own | {"job-name": name, "batch.kubernetes.io/job-name": name}
         labels = {**template.get("metadata", {}).get("labels", {}), **own}
         seen = {"metadata": {"name": f"{name}-{uuid4().hex[:5]}", "labels": labels},
                 "spec": template["spec"]}  # fmt: skip
@@ -217,7 +248,6 @@ class FakeKubernetes:
         self.pods[pod.name] = pod
         self._happened("ADDED", pod.seen)
         pod.begin()
-        return web.json_response(job, status=201)
 
     def _job(self, request: web.Request) -> Object:
         name = request.match_info["name"]
@@ -285,6 +315,9 @@ class FakeKubernetes:
         if pod.process is None:
             text = f'container "main" in pod "{pod.name}" is waiting to start: ContainerCreating'
             raise Refused(400, text)
+        if self.log_faults:
+            status, text = self.log_faults.pop(0)
+            return web.Response(status=status, text=text)
         since = 0
         if "sinceTime" in query:
             since = int(datetime.fromisoformat(query["sinceTime"]).timestamp()) * SECOND
@@ -298,7 +331,7 @@ class FakeKubernetes:
     async def _tell_log(
         pod: Pod, query: Mapping[str, str], since: int, answer: web.StreamResponse
     ) -> None:
-        told = 0
+        told = pod.rotated
         while True:
             lines, told = pod.lines[told:], len(pod.lines)
             for at, text in lines:

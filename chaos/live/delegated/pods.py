@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import time
@@ -32,12 +33,20 @@ def moment(nanoseconds: int | None = None) -> str:
     return f"{datetime.fromtimestamp(whole, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09}Z"
 
 
+def expanded(text: str, env: Mapping[str, str]) -> str:
+    """Expands `$(NAME)` and reduces `$$` to `$`, as the kubelet does."""
+    return re.sub(
+        r"\$\$|\$\((.*?)\)", lambda found: env.get(found[1], found[0]) if found[1] else "$", text
+    )
+
+
 class Pod:
     """`changed` is called after each change of `seen`, which is what the API shows."""
 
     def __init__(self, seen: Object, changed: Callable[[Pod], None]) -> None:
         self.seen = seen
         self.lines: list[tuple[int, str]] = []  # nanoseconds, text
+        self.rotated = 0  # Lines that log rotation has discarded.
         self.told = asyncio.Condition()
         self.process: asyncio.subprocess.Process | None = None
         self.ended_by = ""  # what stands as `reason`, where that is not how the process ended
@@ -83,8 +92,11 @@ class Pod:
         return None
 
     async def _run(self, container: Mapping[str, Any]) -> None:
-        argv = [*container.get("command", []), *container.get("args", [])]
-        env = {item["name"]: item.get("value", "") for item in container.get("env", [])}
+        env: dict[str, str] = {}
+        for item in container.get("env", []):
+            env[item["name"]] = expanded(item.get("value", ""), env)
+        words = [*container.get("command", []), *container.get("args", [])]
+        argv = [expanded(word, env) for word in words]
         kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
         self.process = await asyncio.create_subprocess_exec(
             *(sys.executable if word == "python" else word for word in argv),

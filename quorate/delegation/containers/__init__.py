@@ -1,1 +1,1 @@
-"""Jobs in containers, by the API that Docker and Podman have in common."""
+"""Runs jobs in containers, through the API that Docker and Podman share."""

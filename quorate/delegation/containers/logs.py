@@ -1,8 +1,9 @@
-"""A container's log as the engine sends it: frames with a line each, or a part of a long one.
+"""Reads a container's log, which the engine sends as frames of one line or part of a line.
 
-Each begins with its time. The two streams of a program may be written in another order than their
-times say, so a place in the log is a second, and how many frames the engine has from there on: what
-it sends for `since` begins with the same ones each time.
+Each frame starts with its timestamp. Timestamps alone cannot mark a position: stdout and stderr may
+be stored out of order, and Podman reports whole seconds. A position is therefore a second, the
+number of frames read from that second on, and the newest timestamp among them. The count skips the
+frames that the engine sends again. The timestamp ends the skipping if the log has been rotated.
 """
 
 from __future__ import annotations
@@ -14,42 +15,47 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Protocol
 
-from ..base import Line
+from ..base import EngineAway, Line
 
-HEAD_BYTES = 8  # the stream, three zeros, and how many bytes follow
-STDERR = 2
-OVERLAP_SECONDS = 5  # by which a line may be older than one that was written before it
-LINE_BYTES_MAX = 64 * 1024  # longer ones are cut
+HEAD_BYTES = 8  # The stream, three zeros, and the length of the frame.
+STDERR, ENGINE_ERROR = 2, 3
+SECOND = 1_000_000_000
+OVERLAP_SECONDS = 5  # How much older a line can be than a line that was stored before it.
+LINE_BYTES_MAX = 64 * 1024  # Longer lines are split.
 
-_TIME = re.compile(rb"(\S{19})[.\d]*(\S*) ")  # with nanoseconds (Docker) or without (Podman)
+_TIME = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d) ")
 
 
 class Readable(Protocol):
-    """The body of an answer."""
+    """The body of a response."""
 
     async def readexactly(self, n: int) -> bytes: ...
 
 
 class Place:
-    """How far a log was read."""
+    """A position in a log, which advances while one response is read."""
 
     def __init__(self, text: str = "") -> None:
-        since, _, count = text.partition(":")
+        counted, _, newest = text.partition("@")
+        since, _, count = counted.partition(":")
         self.since = int(since or 0)
-        self.skipped = int(count or 0)  # frames from there on that were read already
-        self._counts: dict[int, int] = {}  # of frames, by their seconds
+        self._skipped = int(count or 0)  # Frames from `since` on that were already read.
+        self._newest = int(newest or 0)  # In nanoseconds. Older workers did not save it.
+        self._counts: dict[int, int] = {}  # Frames per second.
         self._count = 0
 
-    def pass_frame(self, second: int) -> bool:
-        """False if it was read already."""
+    def pass_frame(self, time: int) -> bool:
+        """Advances over a frame with this timestamp. Returns False if it was already read."""
+        second = time // SECOND
         if not self.since:
             self.since = second - OVERLAP_SECONDS
         if second >= self.since:
             self._counts[second] = self._counts.get(second, 0) + 1
             self._count += 1
-        if self.skipped:
-            self.skipped -= 1
+        if self._skipped and not 0 < self._newest < time:
+            self._skipped -= 1
             return False
+        self._skipped, self._newest = 0, max(self._newest, time)
         if second > self.since + 2 * OVERLAP_SECONDS:
             self.since = second - OVERLAP_SECONDS
             for old in [each for each in self._counts if each < self.since]:
@@ -57,7 +63,7 @@ class Place:
         return True
 
     def __str__(self) -> str:
-        return f"{self.since}:{self._count}"
+        return f"{self.since}:{self._count}@{self._newest}"
 
 
 @lru_cache(maxsize=16)
@@ -66,34 +72,52 @@ def _second(time: bytes, zone: bytes) -> int:
 
 
 def timed(frame: bytes) -> tuple[int, int]:
-    """The second at which it was written, and where its text begins; zeros without a time."""
-    told = _TIME.match(frame)
-    return (0, 0) if told is None else (_second(*told.groups()), told.end())
+    """Returns the timestamp in nanoseconds and the offset of the text, or zeros if it has none."""
+    found = _TIME.match(frame)
+    if found is None:
+        return 0, 0
+    time, fraction, zone = found.groups()
+    return _second(time, zone) * SECOND + int((fraction or b"").ljust(9, b"0")), found.end()
 
 
-async def lines_of(body: Readable, place: Place) -> AsyncIterator[Line]:
-    """From behind that place on, until the container ends or the connection does."""
-    begun = {False: b"", True: b""}
-    while True:
-        try:
-            head = await body.readexactly(HEAD_BYTES)
-            frame = await body.readexactly(int.from_bytes(head[4:]))
-        except IncompleteReadError:
-            break
-        second, start = timed(frame)
-        if not second or not place.pass_frame(second):
-            continue
-        is_error = head[0] == STDERR
-        text = begun[is_error] + frame[start:]
-        if text.endswith(b"\n") or len(text) > LINE_BYTES_MAX:
-            begun[is_error] = b""
-            yield _line(text, place, is_error)
-        else:
-            begun[is_error] = text
-    for is_error, text in begun.items():
-        if text:  # the program has not ended its last line
-            yield _line(text, place, is_error)
+class LogReader:
+    """Joins frames into lines. It keeps incomplete lines from one response to the next."""
 
+    def __init__(self, after: str) -> None:
+        self._after = after  # The position after the last frame.
+        self._begun = {False: b"", True: b""}  # For stdout and for stderr.
 
-def _line(text: bytes, place: Place, is_error: bool) -> Line:
-    return Line(text.rstrip(b"\r\n").decode(errors="replace"), str(place), is_error)
+    @property
+    def since(self) -> int:
+        """The second from which the next response has to start; 0 for the whole log."""
+        return Place(self._after).since
+
+    async def lines(self, body: Readable) -> AsyncIterator[Line]:
+        """Yields the new lines of a response. Raises EngineAway if the response is damaged."""
+        place = Place(self._after)
+        while True:
+            head = b""
+            try:
+                head = await body.readexactly(HEAD_BYTES)
+                frame = await body.readexactly(int.from_bytes(head[4:]))
+            except IncompleteReadError as error:
+                if head or error.partial:
+                    raise EngineAway("The log ended in the middle of a frame.") from None
+                return
+            if head[0] == ENGINE_ERROR:
+                raise EngineAway(frame.decode(errors="replace").strip()[:500])
+            time, start = timed(frame)
+            if not time or not place.pass_frame(time):
+                continue
+            self._after, is_error = str(place), head[0] == STDERR
+            text = self._begun[is_error] = self._begun[is_error] + frame[start:]
+            if text.endswith(b"\n") or len(text) > LINE_BYTES_MAX:
+                yield self._line(is_error)
+
+    def rest(self) -> list[Line]:
+        """The lines that the program left without a line break when it ended."""
+        return [self._line(is_error) for is_error in (False, True) if self._begun[is_error]]
+
+    def _line(self, is_error: bool) -> Line:
+        text, self._begun[is_error] = self._begun[is_error], b""
+        return Line(text.rstrip(b"\r\n").decode(errors="replace"), self._after, is_error)

@@ -1,4 +1,4 @@
-"""What a job may say of its container, and what its worker allows."""
+"""The payload of the task `container`, and the worker's rules for it."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from ...wire.parsing.sizes import parse_size
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
 SHELL = ["/bin/sh", "-c"]
-CPU_SHARES = 1_000_000_000  # of one core, as the engine counts
-MODES = frozenset(("ro", "rw", "z", "Z"))  # of a volume
+CPU_SHARES = 1_000_000_000  # The engine's units for one core.
+MODES = frozenset(("ro", "rw", "z", "Z"))  # The mount options of a volume.
 _IMAGE = re.compile(r"[\w.:/@-]+", re.ASCII)
 
 Size = int | str
 
 
 class NotAllowed(NonRetryable):
-    """The worker does not run such containers."""
+    """The worker's flags do not allow this image or volume."""
 
     code = "not_allowed"
 
@@ -47,22 +47,22 @@ class ContainerOptions(
 
     def __post_init__(self) -> None:
         if not _IMAGE.fullmatch(self.image):
-            raise ValueError(f"{self.image!r} is no image: write one like python:3.13-slim")
+            raise ValueError(f"{self.image!r} is not an image name, such as python:3.13-slim")
         for name in self.env:
             if not name or "=" in name or "\0" in name:
-                raise ValueError(f"{name!r} is no name of a variable")
+                raise ValueError(f"{name!r} is not a valid name for an environment variable")
         for volume in self.volumes:
             split_volume(volume)
-        self.memory_bytes  # noqa: B018 - raises for what is no size
+        self.memory_bytes  # noqa: B018 - Raises if the size is invalid.
 
     @property
     def memory_bytes(self) -> int:
-        """0: no limit."""
+        """0 means no limit."""
         if self.memory is None:
             return 0
         found = round(parse_size(str(self.memory)))
         if found < 1:
-            raise ValueError("memory is a size such as 512MB")
+            raise ValueError("memory must be a positive size, such as 512MB")
         return found
 
 
@@ -73,23 +73,23 @@ class ContainerPayload(ContainerOptions, kw_only=True):
     command: str | list[str] | None = None
     entrypoint: str | list[str] | None = None
     payload: Any = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # The cluster adds it to a job that follows another job.
 
 
 def split_volume(text: str) -> tuple[str, str, Sequence[str]]:
-    """Folder of the host or name of a volume, place in the container, and how it is mounted."""
+    """Returns the host path or volume name, the path in the container, and the mount options."""
     source, _, rest = text.partition(":")
     place, _, modes = rest.partition(":")
     given = modes.split(",") if modes else []
     if not source or not place.startswith("/") or not MODES.issuperset(given):
         raise ValueError(
-            f"{text!r} is no volume: write /data:/data:ro, or a name in place of /data"
+            f"{text!r} is not a valid volume. Write /host/path:/path:ro or name:/path."
         )
     return source, place, given
 
 
 def tagged(image: str) -> tuple[str, str]:
-    """The name, and the tag or digest that is meant."""
+    """Splits an image into its name and its tag or digest."""
     name, at, digest = image.partition("@")
     if at:
         return name, digest
@@ -99,9 +99,11 @@ def tagged(image: str) -> tuple[str, str]:
 
 
 class ContainerRules(msgspec.Struct, frozen=True):
-    """What a worker allows. `images`: patterns such as `python:*` or `registry.example.org/*`; none
-    allow nothing. `volumes`: folders and names as they may be mounted, `/data` or `/data:ro`. What
-    lies within a folder is not allowed by that: a link there could lead anywhere."""
+    """What a worker allows.
+
+    `images` has patterns such as `python:*` or `registry.example.org/*`; without any, no image is
+    allowed. `volumes` has host paths and volume names, such as `/data` or `/data:ro`. Allowing a
+    directory does not allow paths inside it, because a symbolic link could lead anywhere."""
 
     images: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
@@ -113,29 +115,29 @@ class ContainerRules(msgspec.Struct, frozen=True):
         images = (asked.image, name, f"{name}:{tag}")
         if not any(fnmatchcase(each, pattern) for each in images for pattern in self.images):
             raise NotAllowed(
-                f"this worker does not run the image {asked.image}, but {', '.join(self.images)}: "
-                "its flag --containers says so"
+                f"This worker does not allow the image {asked.image}. Its flag --containers allows "
+                f"{', '.join(self.images)}."
             )
         for volume in asked.volumes:
             source, _, modes = split_volume(volume)
             is_read_only = f"{source}:ro" in self.volumes and "ro" in modes
             if source not in self.volumes and not is_read_only:
                 raise NotAllowed(
-                    f"this worker does not mount {volume}: its flag --container-volumes names "
-                    + (", ".join(self.volumes) or "nothing")
+                    f"This worker does not allow the volume {volume}. Its flag --container-volumes "
+                    "allows " + (", ".join(self.volumes) or "nothing")
                 )
 
 
 def creation_of(
     asked: ContainerPayload, rules: ContainerRules, environment: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The request that makes the container."""
+    """Builds the request that creates the container."""
     command, entrypoint = asked.command, asked.entrypoint
     if isinstance(command, str):
         command, entrypoint = [command], entrypoint or SHELL
     host: dict[str, Any] = {
         "Binds": asked.volumes,
-        "LogConfig": {"Type": "json-file"},  # others cannot be read everywhere
+        "LogConfig": {"Type": "json-file"},  # Other log drivers may not be readable.
     }
     if asked.memory_bytes:
         host["Memory"] = host["MemorySwap"] = asked.memory_bytes

@@ -1,25 +1,26 @@
-"""One program at Dask for one job, as `quorate.delegation.base` wants it.
+"""Runs a job as a program on a Dask worker.
 
-The work is a task of Dask whose key is its name, published under it: so it goes on when the client
-that has begun it is gone, and another one finds it.
+The work is a Dask task that is published as a dataset under its name. It therefore continues when
+the client that submitted it is gone, and another client can find it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...errors import QuorateError
-from ..base import Ended, EngineAway, Line
+from ..base import Ended, EngineAway, Line, restart_notice
 from . import there
 from .spec import DaskPayload
 
 CONNECT_SECONDS = 10.0
 ANSWER_SECONDS = 30.0
-END_SECONDS = 10.0  # beyond the grace
-LOOK_SECONDS = 1.0  # between two looks at a log of which no line has come by itself yet
+END_SECONDS = 10.0  # How long to wait beyond the grace period.
+LOOK_SECONDS = 1.0  # The polling interval until the subscription has delivered a line.
 
 T = TypeVar("T")
 
@@ -29,12 +30,12 @@ def require_dask() -> None:
     try:
         import distributed  # noqa: F401
     except ImportError:
-        told = "jobs at Dask need a package: pip install 'quorate[dask]'"
+        told = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
         raise QuorateError(told) from None
 
 
 class DaskCluster:
-    """A connection for all jobs of a worker."""
+    """The connection that all Dask jobs of a worker share."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -43,10 +44,10 @@ class DaskCluster:
         self._lock = asyncio.Lock()
 
     async def client(self) -> Any:
-        """Connected. Raises EngineAway."""
+        """Returns a connected client, or raises EngineAway."""
         async with self._lock:
             if self._is_closed:
-                raise EngineAway("its worker leaves")
+                raise EngineAway("The worker is stopping.")
             if self._client is not None and self._client.status != "running":
                 await self._hang_up()
             if self._client is None:
@@ -59,21 +60,29 @@ class DaskCluster:
             return self._client
 
     async def asked(self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
-        """Its answer. Raises EngineAway if there is none."""
+        """Awaits a call of the client. Raises EngineAway if the scheduler does not answer."""
         try:
             async with asyncio.timeout(seconds):
                 return await call
-        except (OSError, TimeoutError) as error:  # of Dask's own, too
+        except (OSError, TimeoutError) as error:  # Dask's connection errors are OSErrors.
             told = str(error) or type(error).__name__
-            raise EngineAway(f"no answer from Dask at {self.address}: {told}") from error
+            raise EngineAway(f"Cannot reach Dask at {self.address}: {told}") from error
+        except (CancelledError, RuntimeError) as error:
+            # Dask raises these for the futures and calls of a client that has lost its connection.
+            if isinstance(error, RuntimeError) and self._is_connected():
+                raise
+            raise EngineAway(f"The connection to Dask at {self.address} was lost.") from error
+
+    def _is_connected(self) -> bool:
+        return self._client is not None and self._client.status == "running"
 
     async def found(self, name: str) -> Any:
-        """The work of that name, None if there is none."""
+        """Returns the future that is published under this name, or None."""
         client = await self.client()
         return await self.asked(client.get_dataset(name, default=None))
 
     async def close(self) -> None:
-        """For good: another connection would be left open."""
+        """Closes permanently, because nobody would close a later connection."""
         self._is_closed = True
         await self._hang_up()
 
@@ -84,14 +93,16 @@ class DaskCluster:
 
 
 class DaskEngine:
+    """The `Engine` for one attempt of a job."""
+
     def __init__(self, cluster: DaskCluster, asked: DaskPayload) -> None:
         self.where = cluster.address
         self._cluster = cluster
         self._asked = asked
-        self._future: Any = None  # that was followed
+        self._future: Any = None  # The future that `lines` has followed.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """If its worker dies before the work is published, Dask gives it up by itself."""
+        """If this worker dies before the task is published, Dask cancels the task."""
         if await self._cluster.found(name) is not None:
             return False
         client = await self._cluster.client()
@@ -111,7 +122,7 @@ class DaskEngine:
     # -- follow ----------------------------------------------------------------------------------
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """What comes is read from the beginning as well, as the one may overlap the other."""
+        """Combines stored events with a subscription. The two may overlap."""
         future = self._future = await self._cluster.found(name)
         if future is None:
             return
@@ -122,7 +133,7 @@ class DaskEngine:
         over.add_done_callback(lambda _: news.put_nowait(None))
         log, is_heard = _Log(after), False
         try:
-            # Only news of an unread line proves that the subscription has begun.
+            # Only the delivery of an unread line proves that the subscription is active.
             while True:
                 for line in log.read(await self._cluster.asked(client.get_events(name))):
                     yield line
@@ -139,19 +150,21 @@ class DaskEngine:
                 yield line
         finally:
             over.cancel()
-            client.unsubscribe_topic(name)
+            if client.status == "running":
+                client.unsubscribe_topic(name)
 
     async def ended(self, name: str) -> Ended:
         future = self._future
         if future is None:
-            return Ended(1, "Dask does not know it any more: its scheduler may have begun anew")
-        if future.status == "pending":
-            raise EngineAway(f"Dask has not ended {name}, though its log has")
+            return Ended(1, "The Dask task was deleted, or Dask's scheduler was restarted")
+        # A lost connection cancels the client's futures, but the published task continues.
+        if future.status in ("pending", "lost") or _is_disconnected(future):
+            raise EngineAway(f"The Dask task {name} has not ended, or its connection was lost.")
         if future.status != "finished":
             error = (
                 await self._cluster.asked(future.exception()) if future.status == "error" else None
             )
-            return Ended(1, f"Dask has given it up: {error or future.status}")
+            return Ended(1, f"Dask could not run the program: {error or future.status}")
         code = int(await self._cluster.asked(future.result()))
         return Ended(128 - code if code < 0 else code)
 
@@ -165,7 +178,7 @@ class DaskEngine:
 
 
 async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
-    """Dask itself would let a task go on that has begun."""
+    """Signals the program, because Dask cannot interrupt a task that has started."""
     client, future = await cluster.client(), await cluster.found(name)
     busy = await cluster.asked(client.processing())
     if workers := [address for address, keys in busy.items() if name in keys]:
@@ -185,19 +198,26 @@ async def remove(cluster: DaskCluster, name: str) -> None:
 
 
 async def names_of_all(cluster: DaskCluster) -> list[str]:
-    """Of the programs of any job, and of what else is published there."""
+    """The names of all published datasets, including those of other applications."""
     client = await cluster.client()
     return [str(name) for name in await cluster.asked(client.list_datasets())]
 
 
+def _is_disconnected(future: Any) -> bool:
+    """Whether the future was cancelled locally. Such a future no longer belongs to its client."""
+    client = future.client
+    is_dropped = client.status != "running" or future.key not in client.futures
+    return bool(future.status == "cancelled" and is_dropped)
+
+
 async def _over(future: Any) -> None:
-    """Whatever its end is. `distributed.wait` would need a default client, which ours is not."""
+    """Waits for any end of the future. `distributed.wait` would need a default client."""
     with suppress(Exception):
         await future.exception()
 
 
 class _Log:
-    """Each line once, from behind a place on: a run, and how many of its lines were read."""
+    """Yields each line once. A position is the id of a run and the number of its lines read."""
 
     def __init__(self, after: str) -> None:
         self._run, _, count = after.partition(":")
@@ -210,9 +230,12 @@ class _Log:
     def read(self, events: Iterable[Any]) -> Iterable[Line]:
         told = [message for _, message in events]
         runs = [message[0] for message in told]
-        if self._run in runs:  # runs before it were read to their ends
+        if self._run in runs:  # Earlier runs have been read completely.
             told = told[runs.index(self._run) :]
         for run, first, lines in told:
+            if self._run and run not in self._read:  # Dask has lost a worker and repeats the task.
+                self._run, self._read[run] = run, 0
+                yield restart_notice(f"{run}:0")
             for number, text in enumerate(lines, first + 1):
                 if number > self._read.get(run, 0):
                     self._read[run] = number

@@ -1,4 +1,4 @@
-"""What a job may say of its program at Dask."""
+"""The payload of the task `dask`."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
 
 class DaskPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command`: a shell line, or a program with arguments; `python` is that of the Dask worker.
-    `resources` are those that Dask's workers were started with. `payload` is what
-    `quorate.attach()` gives there."""
+    """`command` is a shell line, or a list with a program and its arguments, in which `python` is
+    the Dask worker's interpreter. `resources` are Dask's worker resources. `quorate.attach()` gives
+    the program `payload`."""
 
     command: str | Annotated[list[str], Meta(min_length=1)]
     env: dict[str, str] = {}
     resources: dict[str, float] = {}
     stop_seconds: Annotated[float, Meta(ge=0, le=GRACE_SECONDS_MAX)] = GRACE_SECONDS
     payload: Any = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # The cluster adds it to a job that follows another job.
 
     def __post_init__(self) -> None:
         if not self.command:
-            raise ValueError("command is empty")
+            raise ValueError("command must not be empty")

@@ -1,8 +1,8 @@
-"""What runs on the workers and the scheduler of Dask, which need not have this package.
+"""Code that runs on Dask's workers and scheduler, where Quorate may not be installed.
 
-So each is a function within a function: Dask sends the code of those, and of others only the name.
-A program is a process of its own, as nothing else can be ended. Its lines are events of the
-scheduler, under the name of the work.
+Each function is nested, because Dask sends the code of nested functions but only the name of
+others. The program runs as a separate process, so that it can be stopped. Its output lines become
+scheduler events, whose topic is the name of the work.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Any
 
 
 def working() -> Callable[..., int]:
-    """For Dask as a task."""
+    """Returns the Dask task."""
 
     def work(name: str, command: str | list[str], variables: dict[str, str]) -> int:
         """Runs a program to its end, and returns its exit code. Events are `[run, number of the
-        first line, lines]`: Dask may begin a work twice."""
+        first line, lines]`: Dask may run a task more than once."""
         from distributed import get_worker
 
         worker = get_worker()
@@ -56,10 +56,10 @@ def working() -> Callable[..., int]:
 
 
 def ending() -> Callable[..., Any]:
-    """For a worker of Dask."""
+    """Returns the function that stops a program on a Dask worker."""
 
     async def end(name: str, grace_seconds: float, dask_worker: Any) -> None:
-        """SIGTERM, then SIGKILL, for the program and what it has started."""
+        """Sends SIGTERM, then SIGKILL, to the program's process group."""
         process = dask_worker.__dict__.get("quorate_works", {}).get(name)
         if process is None:
             return
@@ -75,10 +75,10 @@ def ending() -> Callable[..., Any]:
 
 
 def forgetting() -> Callable[..., None]:
-    """For the scheduler of Dask."""
+    """Returns the function that deletes a log on the scheduler."""
 
     def forget(name: str, dask_scheduler: Any) -> None:
-        """The lines of a work. Dask has no call for that, and would keep them."""
+        """Dask has no public call for this, and would keep the events for ever."""
         broker = getattr(dask_scheduler, "_broker", None)
         if broker is not None:
             broker._topics.pop(name, None)

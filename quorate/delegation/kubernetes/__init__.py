@@ -1,1 +1,1 @@
-"""Jobs of Kubernetes, by its HTTP API."""
+"""Runs jobs as Kubernetes Jobs."""

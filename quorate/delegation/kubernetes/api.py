@@ -1,48 +1,74 @@
-"""Requests to the API of Kubernetes."""
+"""A client for the Kubernetes API."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
 
-from ..http_api import HttpApi, Query, Reply, lines_of, reply_of
-from .credentials import Access
+from ..http_api import HttpApi, Query, Reply, lines_of, reply_of, wait_as_asked
+from .credentials import Access, Renewing
 
 WATCH_SECONDS = 300
+WATCH_PAUSE_SECONDS = 1.0  # After a watch that delivered nothing.
 
 
 class KubernetesApi(HttpApi):
-    """Of one namespace."""
+    """The client for one namespace."""
 
     engine = "Kubernetes"
-    passing = (401, 500, *HttpApi.passing)  # 401: the token has just been changed
+    passing = (401, 500, *HttpApi.passing)  # 401: the token may just have been rotated.
 
     def __init__(self, access: Access, namespace: str = "") -> None:
         super().__init__(access.url, access.token, access.tls)
+        self._access = access
         self.namespace = namespace or access.namespace
         self.where = f"{access.url}/{self.namespace}"
         self.jobs = f"/apis/batch/v1/namespaces/{self.namespace}/jobs"
         self.pods = f"/api/v1/namespaces/{self.namespace}/pods"
 
+    def connection_options(self) -> dict[str, Any]:
+        access = self._access
+        renewed = access.token.tls if isinstance(access.token, Renewing) else None
+        options = {"proxy": access.proxy, "ssl": renewed}
+        if access.tls is not None:
+            options["server_hostname"] = access.server_name
+        return {name: value for name, value in options.items() if value is not None}
+
+    def unauthorized(self) -> None:
+        if isinstance(self._access.token, Renewing):
+            self._access.token.expire()
+
     async def watch(self, path: str, query: Query) -> AsyncGenerator[Any]:
-        """Objects as they change. It ends whenever the server wants, and when it does not know any
-        more what has changed since: then they are to be listed again."""
-        told = {**query, "watch": "1", "timeoutSeconds": WATCH_SECONDS}
-        async with self.open("GET", path, query=told) as answer:
+        """Yields change events. When it ends, the caller has to list the objects again.
+
+        A watch that fails ends after a pause, so the caller falls back to polling."""
+        watching = {**query, "watch": "1", "timeoutSeconds": WATCH_SECONDS}
+        has_delivered = False
+        async with self.open("GET", path, query=watching) as answer:
             if answer.status != 200:
-                return
-            async for line in lines_of(answer):
-                event = msgspec.json.decode(line)
-                if event["type"] == "ERROR":
-                    return
-                if event["type"] != "BOOKMARK":
-                    yield event
+                await wait_as_asked(answer)
+            else:
+                async for line in lines_of(answer, is_final=False):
+                    event = msgspec.json.decode(line)
+                    if event["type"] == "ERROR":
+                        break
+                    if event["type"] != "BOOKMARK":
+                        has_delivered = True
+                        yield event
+        if not has_delivered:
+            await asyncio.sleep(WATCH_PAUSE_SECONDS)
 
     @asynccontextmanager
     async def log(self, pod: str, query: Query) -> AsyncIterator[AsyncIterator[bytes] | Reply]:
-        """Its lines as they are written; or why there is none."""
+        """Provides the lines of a pod's log, or the error response."""
         async with self.open("GET", f"{self.pods}/{pod}/log", query=query) as answer:
-            yield lines_of(answer) if answer.status == 200 else await reply_of(answer)
+            if answer.status == 200:
+                yield lines_of(answer, is_final="follow" not in query)
+            else:
+                reply = await reply_of(answer)
+                await wait_as_asked(answer)
+                yield reply

@@ -1,4 +1,4 @@
-"""What the state of a pod means for its job, in words."""
+"""Interprets the status of a pod."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from ..base import Ended
 from .spec import MAIN
 
-# Waiting does not help: somebody has to change the job, or the registry.
+# Waiting does not help with these: the job or the registry has to be changed.
 HOPELESS = ("InvalidImageName", "ErrImageNeverPull")
 NOT_PULLED = ("ErrImagePull", "ImagePullBackOff")
 FINAL = ("manifest unknown", "not found", "denied", "unauthorized", "invalid reference")
@@ -16,18 +16,18 @@ CREATING = ("ContainerCreating", "PodInitializing", "")
 
 
 class PodState(NamedTuple):
-    """`waits_for`: why the program does not run yet; `ended`: None as long as it may."""
+    """`waits_for` says why the program has not started. `ended` is None until it has ended."""
 
     name: str
-    has_begun: bool
-    waits_for: str
-    is_hopeless: bool
-    ended: Ended | None
-    is_disrupted: bool  # it had to make place, or its node is gone: not through its own fault
+    has_begun: bool = False
+    waits_for: str = ""
+    is_hopeless: bool = False
+    ended: Ended | None = None
+    is_disrupted: bool = False  # The pod was preempted, or its node is gone.
 
 
 def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
-    """`memory`: its limit."""
+    """`memory` is the pod's limit, for error messages."""
     status = pod.get("status", {})
     containers = status.get("containerStatuses") or []
     states: list[Any] = [each["state"] for each in containers if each["name"] == MAIN]
@@ -52,11 +52,11 @@ def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
 
 def _wait(waiting: Mapping[str, Any], scheduled: Mapping[str, Any]) -> str:
     if scheduled.get("status") == "False":
-        return f"no node takes its pod: {scheduled.get('message') or scheduled.get('reason')}"
+        return f"The pod cannot be scheduled: {scheduled.get('message') or scheduled.get('reason')}"
     reason = waiting.get("reason", "")
     if reason in CREATING:
-        return "its pod is being made"
-    return f"its pod does not start: {reason}: {waiting.get('message', '')}".rstrip(": ")
+        return "The pod is being created."
+    return f"The pod cannot start: {reason}: {waiting.get('message', '')}".rstrip(": ")
 
 
 def _is_hopeless(waiting: Mapping[str, Any]) -> bool:
@@ -71,11 +71,11 @@ def _end(
     told = terminated or {}
     code, why = int(told.get("exitCode", 1)), str(told.get("reason", ""))
     if why == "OOMKilled":
-        return Ended(code, f"it needed more memory than {memory or 'its node has'}")
+        return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
     if reason == "Evicted":
-        return Ended(code or 1, f"its pod was evicted: {message}")
+        return Ended(code or 1, f"The pod was evicted: {message}")
     if terminated is None or (code and (reason or message)):
-        return Ended(code or 1, ": ".join(["its pod has failed", *filter(None, (reason, message))]))
-    if code and why not in ("Error", ""):  # as ContainerCannotRun
-        return Ended(code, f"its program did not start: {why}: {told.get('message', '')}")
+        return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
+    if code and why not in ("Error", ""):  # Such as ContainerCannotRun.
+        return Ended(code, f"The program did not start: {why}: {told.get('message', '')}")
     return Ended(code)

@@ -1,4 +1,4 @@
-"""What a job may say of its pod, and the Job that is made of it."""
+"""The payload of the task `kubernetes`, and the Job manifest that is built from it."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ from ...wire.parsing.sizes import parse_size
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
 SHELL = ["/bin/sh", "-c"]
-MAIN = "main"  # the container whose log and end are those of the job
-KEPT_SECONDS = 86_400  # that Kubernetes keeps what has ended, if no worker comes to remove it
+MAIN = "main"  # The container whose log and exit code belong to the job.
+KEPT_SECONDS = 86_400  # How long Kubernetes keeps a finished Job that no worker removes.
+KEPT_SECONDS_MIN = 600  # The worker needs the finished pod to read the result from its log.
 LABELS = {"app.kubernetes.io/managed-by": "quorate"}
-# One pod, once: repeating it is the business of the job.
+# One pod runs once. Quorate handles retries.
 OURS = {"backoffLimit": 0, "completions": 1, "parallelism": 1, "suspend": False}
 
 
 class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command`: a shell line, or the arguments of the image's own program. `cpu` is a number of
-    cores and `memory` a number of bytes or "2GB". `manifest`: anything else of the Job, as
-    Kubernetes writes it; lists whose items have names are merged by those. `payload` is what
-    `quorate.attach()` gives there."""
+    """`command` is a shell line, or a list of arguments for the image's entrypoint. `cpu` is a
+    number of cores, and `memory` a number of bytes or a size such as "2GB". `manifest` is merged
+    into the Job; lists of named items are merged by name. `quorate.attach()` gives the program
+    `payload`."""
 
     image: Annotated[str, Meta(min_length=1, max_length=500)]
     command: str | list[str] | None = None
@@ -35,30 +36,33 @@ class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
     service_account: str = ""
     node_selector: dict[str, str] = {}
     manifest: dict[str, Any] = {}
-    start_seconds: Annotated[float, Meta(gt=0)] = 600.0  # until its program runs
+    start_seconds: Annotated[float, Meta(gt=0)] = 600.0  # The time limit for starting the pod.
     stop_seconds: Annotated[float, Meta(ge=0, le=GRACE_SECONDS_MAX)] = GRACE_SECONDS
     payload: Any = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # The cluster adds it to a job that follows another job.
 
     def __post_init__(self) -> None:
         if self.memory is not None and round(parse_size(str(self.memory))) < 1:
-            raise ValueError("memory is a size such as 512MB")
+            raise ValueError("memory must be a positive size, such as 512MB")
         told = merged(_job(self, "name", {}), self.manifest)
         spec = told["spec"] if isinstance(told["spec"], dict) else {}
         if changed := [name for name, value in OURS.items() if spec.get(name, value) != value]:
             raise ValueError(
-                f"manifest changes spec.{changed[0]}: a job is one pod, and its own max_retries "
-                "say how often it may run"
+                f"manifest must not change spec.{changed[0]}, because each attempt is one pod that "
+                "Quorate starts. Use the job's max_retries to repeat it."
             )
 
 
 def manifest_of(
     asked: KubernetesPayload, name: str, environment: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The Job."""
+    """Builds the Job."""
     made: dict[str, Any] = merged(_job(asked, name, environment), asked.manifest)
     made["metadata"]["name"] = name
     made["metadata"]["labels"] |= LABELS
+    kept = made["spec"].get("ttlSecondsAfterFinished")
+    if isinstance(kept, int) and kept < KEPT_SECONDS_MIN:
+        made["spec"]["ttlSecondsAfterFinished"] = KEPT_SECONDS_MIN
     return made
 
 
@@ -94,13 +98,13 @@ def _container(asked: KubernetesPayload, environment: Mapping[str, str]) -> dict
     if isinstance(command, str):
         command, entrypoint = [command], entrypoint or SHELL
     variables = {**environment, **asked.env}
-    # `$(NAME)` in a value would be replaced.
-    env = [{"name": n, "value": v.replace("$(", "$$(")} for n, v in variables.items()]
+    env = [{"name": n, "value": _literal(v)} for n, v in variables.items()]
     made: dict[str, Any] = {"name": MAIN, "image": asked.image, "env": env}
     if command is not None:
-        made["args"] = [each.replace("$(", "$$(") for each in command]
+        made["args"] = [_literal(each) for each in command]
     if entrypoint is not None:
-        made["command"] = [entrypoint] if isinstance(entrypoint, str) else entrypoint
+        words = [entrypoint] if isinstance(entrypoint, str) else entrypoint
+        made["command"] = [_literal(each) for each in words]
     wanted: dict[str, str | int] = {}
     if asked.cpu is not None:
         wanted["cpu"] = f"{round(asked.cpu * 1000)}m"
@@ -114,8 +118,13 @@ def _container(asked: KubernetesPayload, environment: Mapping[str, str]) -> dict
     return made
 
 
+def _literal(text: str) -> str:
+    """Escapes a value: Kubernetes expands `$(NAME)` and reduces every `$$` to `$`."""
+    return text.replace("$", "$$")
+
+
 def merged(base: Any, over: Any) -> Any:
-    """`over` wins. null takes something away."""
+    """Values of `over` win, and null removes a field."""
     if isinstance(base, dict) and isinstance(over, dict):
         both = {name: merged(base.get(name), value) for name, value in over.items()}
         return {name: value for name, value in {**base, **both}.items() if value is not None}

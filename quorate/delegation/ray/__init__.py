@@ -1,1 +1,1 @@
-"""Jobs of Ray, by its HTTP API."""
+"""Runs jobs through the Jobs API of Ray."""

@@ -1,7 +1,9 @@
-"""Requests to the Jobs API of Ray, which its dashboard serves."""
+"""A client for the Jobs API, which Ray's dashboard serves."""
 
 from __future__ import annotations
 
+import codecs
+import io
 import os
 from collections.abc import AsyncGenerator
 from pathlib import Path
@@ -9,13 +11,14 @@ from pathlib import Path
 import aiohttp
 
 from ..base import EngineAway
-from ..http_api import HttpApi
+from ..http_api import HttpApi, Reply, reply_of
 
 JOBS = "/api/jobs/"
+LOG_SECONDS = 300.0  # For downloading a whole log.
 
 
 def token() -> str:
-    """Where Ray's own programs look for it; empty if the cluster asks for none."""
+    """Finds the authentication token as Ray's client does. Empty if there is none."""
     if told := os.environ.get("RAY_AUTH_TOKEN"):
         return told
     path = os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token"
@@ -26,7 +29,7 @@ def token() -> str:
 
 
 class RayApi(HttpApi):
-    """Of one cluster."""
+    """The client for one Ray cluster."""
 
     engine = "Ray"
 
@@ -34,7 +37,7 @@ class RayApi(HttpApi):
         super().__init__(url, token)
 
     async def log(self, name: str) -> AsyncGenerator[str]:
-        """Pieces of it from its beginning, until the program has ended."""
+        """Follows the log from its start. Ray closes the socket normally after an error too."""
         with self.heard():
             url, headers = f"{self.url}{JOBS}{name}/logs/tail", await self.headers()
             async with self.session().ws_connect(
@@ -42,6 +45,34 @@ class RayApi(HttpApi):
             ) as socket:
                 async for message in socket:
                     if message.type is aiohttp.WSMsgType.ERROR:
-                        raise EngineAway(f"Ray has broken off a log: {message.data}")
+                        raise EngineAway(f"The connection for a Ray log broke: {message.data}")
                     if message.type is aiohttp.WSMsgType.TEXT:
                         yield message.data
+
+    async def whole_log(self, name: str) -> AsyncGenerator[str]:
+        """Yields the complete log of a finished program, or raises EngineAway."""
+        async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as answer:
+            reply = await reply_of(answer)
+        if reply.is_ok and isinstance(reply.body, dict):
+            yield reply.body["logs"]
+            return
+        if "UnicodeDecodeError" not in reply.message:
+            raise EngineAway(f"Ray answered {reply.status}: {brief(reply)}")
+        # The Jobs API cannot read a log that is not UTF-8. The State API serves the raw bytes.
+        query = {"submission_id": name, "lines": "-1"}
+        decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
+        text = io.IncrementalNewlineDecoder(decoder, translate=True)  # Like the Jobs API.
+        async with self.open(
+            "GET", "/api/v0/logs/file", query=query, seconds=LOG_SECONDS
+        ) as answer:
+            if answer.status != 200:
+                raise EngineAway(f"Ray answered {answer.status}: {brief(await reply_of(answer))}")
+            async for chunk in answer.content.iter_any():
+                yield text.decode(chunk)
+        yield text.decode(b"", final=True)
+
+
+def brief(reply: Reply) -> str:
+    """Ray reports errors as tracebacks. This is the last line."""
+    lines = [line for line in reply.message.splitlines() if line.strip(" .")]
+    return lines[-1][:500] if lines else f"status {reply.status}"

@@ -1,25 +1,30 @@
-"""One program at Ray for one job, as `quorate.delegation.base` wants it."""
+"""Runs a job as a Ray job, through the Jobs API."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
-from ..base import Ended, EngineAway, EngineRefused, Line, WorkFailed
-from ..http_api import Reply
-from .api import JOBS, RayApi
+from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
+from ..http_api import retrying_server_errors
+from .api import JOBS, RayApi, brief
 from .spec import RayPayload, submission_of
 
+logger = logging.getLogger("quorate.worker")
+
 OVER = ("SUCCEEDED", "FAILED", "STOPPED")
-TAIL_SECONDS = 1.0  # between the end of a log and that of its program
-STOP_SECONDS = 0.5  # between two looks at a program that ends
-STOP_SECONDS_MAX = 10.0  # beyond its grace
+TAIL_SECONDS = 1.0  # The pause before a log that ended early is requested again. It doubles.
+TAIL_SECONDS_MAX = 10.0
+STOP_SECONDS = 0.5  # The polling interval while a program stops.
+STOP_SECONDS_MAX = 10.0  # How long to wait beyond the grace period.
 
 
 class RayEngine:
-    """The name of the work is its `submission_id`."""
+    """The `Engine` for one attempt. The name of the work is Ray's `submission_id`."""
 
     def __init__(self, api: RayApi, asked: RayPayload) -> None:
         self.where = api.url
@@ -27,54 +32,59 @@ class RayEngine:
         self._asked = asked
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Ray says in many ways that a name is taken, so it is asked whether it is."""
-        reply = await self._api.call("POST", JOBS, submission_of(self._asked, name, environment))
+        """Ray reports a duplicate name in several ways, so any error is followed by a look-up."""
+        body = submission_of(self._asked, name, environment)
+        reply = await retrying_server_errors(
+            partial(self._api.call, "POST", JOBS, body),
+            lambda reply: "already exists" in reply.message,
+        )
         if reply.is_ok:
             return True
         if await seen(self._api, name) is not None:
             return False
-        told = f"Ray does not take the program: {_brief(reply)}"
+        told = f"Ray rejected the job: {brief(reply)}"
         raise (WorkFailed if reply.status >= 500 else EngineRefused)(told)
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """Ray sends all of a log again to whoever comes later; a place is a number of lines."""
-        number = int(after or 0)
-        while True:
-            job = await seen(self._api, name)
-            if job is None:
-                return
-            async with aclosing(self._read(name)) as lines:
-                count = 0
-                async for text in lines:
-                    count += 1
-                    if count > number:
-                        number = count
-                        yield Line(text, str(number))
-            if job["status"] in OVER:
-                return
-            await asyncio.sleep(TAIL_SECONDS)
+        """Ray always sends a log from its start, so a position is a number of lines.
 
-    async def _read(self, name: str) -> AsyncGenerator[str]:
-        begun = ""
-        async with aclosing(self._api.log(name)) as pieces:
-            async for piece in pieces:
-                *ended, begun = (begun + piece).split("\n")
-                for text in ended:
-                    yield text
-        if begun:
-            yield begun
+        The socket cannot tell the end of a log from an error, so the log is downloaded once more
+        after the program has ended."""
+        number, pause = int(after or 0), TAIL_SECONDS
+        while (job := await seen(self._api, name)) is not None:
+            is_over, count, before = job["status"] in OVER, 0, number
+            pieces = self._api.whole_log(name) if is_over else self._api.log(name)
+            try:
+                async with aclosing(_split(pieces, is_final=is_over)) as lines:
+                    async for text in lines:
+                        count += 1
+                        if count > number:
+                            number = count
+                            yield Line(text, str(number))
+            except EngineAway as error:
+                if is_over:
+                    raise LogUnreadable(str(error)) from error
+                logger.debug("Cannot follow the log of %s: %s", name, error)
+            if is_over:
+                if count < number:
+                    raise LogUnreadable("Ray has deleted or truncated the log file.")
+                return
+            job = await seen(self._api, name)
+            if job is not None and job["status"] not in OVER:
+                pause = TAIL_SECONDS if number > before else min(2 * pause, TAIL_SECONDS_MAX)
+                await asyncio.sleep(pause)
 
     async def ended(self, name: str) -> Ended:
         job = await seen(self._api, name)
         if job is None:
-            return Ended(1, "Ray does not know it any more: it was deleted, or its head began anew")
+            return Ended(1, "The Ray job was deleted, or Ray's head node was restarted")
         status, kind = job["status"], job.get("error_type")
         if status == "SUCCEEDED":
             return Ended(0)
         if status == "STOPPED":
-            return Ended(1, "somebody has stopped it at Ray")
+            return Ended(1, "The Ray job was stopped outside Quorate")
         if status not in OVER:
-            raise EngineAway(f"{name} has not ended, though its log has")
+            raise EngineAway(f"The Ray job {name} has not ended yet.")
         is_program = kind == "JOB_ENTRYPOINT_COMMAND_ERROR"
         code = job.get("driver_exit_code") or 1
         return Ended(code, "" if is_program else str(job.get("message") or kind)[:1000])
@@ -86,19 +96,31 @@ class RayEngine:
         await remove(self._api, name)
 
 
+async def _split(pieces: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
+    """Yields lines. A last line without a line break is complete only if the log `is_final`."""
+    begun = ""
+    async with aclosing(pieces):
+        async for piece in pieces:
+            *ended, begun = (begun + piece).split("\n")
+            for text in ended:
+                yield text
+    if begun and is_final:
+        yield begun
+
+
 async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
-    """What Ray says of it. None: there is none of that name."""
+    """Returns Ray's details of the job, or None if it does not exist."""
     reply = await api.call("GET", JOBS + name)
     if reply.status == 404:
         return None
     if not reply.is_ok:
-        raise EngineAway(f"Ray does not say how {name} is: {_brief(reply)}")
+        raise EngineAway(f"Ray could not report the status of {name}: {brief(reply)}")
     told: Mapping[str, Any] = reply.body
     return told
 
 
 async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
-    """SIGTERM, then SIGKILL: after how long was said when it began."""
+    """Sends SIGTERM, then SIGKILL. Ray received the grace period with the submission."""
     await api.call("POST", f"{JOBS}{name}/stop")
     loop = asyncio.get_running_loop()
     until = loop.time() + grace_seconds + STOP_SECONDS_MAX
@@ -110,7 +132,7 @@ async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
 
 
 async def remove(api: RayApi, name: str) -> None:
-    """Ray forgets only what has ended."""
+    """Stops the job first if necessary, because Ray deletes only finished jobs."""
     job = await seen(api, name)
     if job is None:
         return
@@ -118,18 +140,12 @@ async def remove(api: RayApi, name: str) -> None:
         await stop(api, name, 0)
     reply = await api.call("DELETE", JOBS + name)
     if not reply.is_ok and reply.status != 404:
-        raise EngineAway(f"Ray does not remove {name}: {_brief(reply)}")
+        raise EngineAway(f"Ray could not delete {name}: {brief(reply)}")
 
 
 async def names_of_all(api: RayApi) -> list[str]:
-    """Of the programs of any job."""
+    """The names of all Ray jobs that Quorate has submitted."""
     reply = await api.call("GET", JOBS)
     if not reply.is_ok:
-        raise EngineAway(f"Ray does not list its jobs: {_brief(reply)}")
+        raise EngineAway(f"Ray could not list its jobs: {brief(reply)}")
     return [job["submission_id"] for job in reply.body if "quorate_job" in (job["metadata"] or {})]
-
-
-def _brief(reply: Reply) -> str:
-    """Ray answers with a traceback, whose last line says it."""
-    lines = [line for line in reply.message.splitlines() if line.strip(" .")]
-    return lines[-1][:500] if lines else f"status {reply.status}"

@@ -1,7 +1,8 @@
-"""What a job may say of its program at Ray."""
+"""The payload of the task `ray`, and the submission that is built from it."""
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping
 from typing import Annotated, Any
@@ -11,14 +12,19 @@ from msgspec import Meta
 
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX, EngineRefused
 
-# Ray gives the program all of it again in one variable, and Linux takes 128 KiB for each.
+# Ray also passes all variables together in one variable, which Linux limits to 128 KiB.
 VARIABLES_BYTES_MAX = 100_000
+JSON_VARIABLES = ("QUORATE_PAYLOAD", "QUORATE_CHECKPOINT", "QUORATE_METADATA")
+# A variable whose value is "$", because Ray has no escape for one. Ray sets variables in the order
+# of their names, so this name starts with a digit.
+DOLLAR = "0_QUORATE_DOLLAR"
+_DROPPED = re.compile(r"\$\{[A-Z0-9_]+\}")  # Ray deletes this even after the expansion.
 
 
 class RayPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command`: a shell line, or a program with arguments. `cpu`, `gpus` and `resources` are kept
-    for that program, beside what its tasks ask for. `runtime_env` is Ray's. `payload` is what
-    `quorate.attach()` gives there."""
+    """`command` is a shell line, or a list with a program and its arguments. `cpu`, `gpus` and
+    `resources` are reserved for that program, in addition to what its Ray tasks request.
+    `runtime_env` is passed to Ray. `quorate.attach()` gives the program `payload`."""
 
     command: str | Annotated[list[str], Meta(min_length=1)]
     env: dict[str, str] = {}
@@ -28,30 +34,46 @@ class RayPayload(msgspec.Struct, forbid_unknown_fields=True):
     resources: dict[str, float] = {}
     stop_seconds: Annotated[float, Meta(ge=0, le=GRACE_SECONDS_MAX)] = GRACE_SECONDS
     payload: Any = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # The cluster adds it to a job that follows another job.
 
     def __post_init__(self) -> None:
         if not self.command:
-            raise ValueError("command is empty")
+            raise ValueError("command must not be empty")
         if not isinstance(self.runtime_env.get("env_vars", {}), dict):
-            raise ValueError("runtime_env.env_vars is an object")
+            raise ValueError("runtime_env.env_vars must be an object")
+        for name, value in self.env.items():
+            if _DROPPED.search(value):
+                raise ValueError(
+                    f"env.{name} contains ${{...}}, which Ray cannot pass unchanged. Put the value "
+                    "into payload, or into runtime_env.env_vars if Ray should expand it."
+                )
+
+
+def _escaped(value: str) -> str:
+    return value.replace("$", f"${{{DOLLAR}}}")
 
 
 def submission_of(asked: RayPayload, name: str, environment: Mapping[str, str]) -> dict[str, Any]:
-    """The request that begins it. Raises EngineRefused if Ray could not carry it."""
+    """Builds the request. Raises EngineRefused if the variables are too large for Ray."""
     line = asked.command if isinstance(asked.command, str) else shlex.join(asked.command)
-    # Ray replaces $NAME in values. Those that can hold one are JSON, where it can be written so.
-    ours = {key: value.replace("$", r"\u0024") for key, value in environment.items()}
+    # Ray expands $NAME in values. JSON has an escape of its own for the dollar sign.
+    ours = {
+        key: value.replace("$", r"\u0024") if key.startswith(JSON_VARIABLES) else _escaped(value)
+        for key, value in environment.items()
+    }
     variables = {
         **ours,
         "RAY_JOB_STOP_WAIT_TIME_S": str(round(asked.stop_seconds)),
         **asked.runtime_env.get("env_vars", {}),
-        **asked.env,
+        **{key: _escaped(value) for key, value in asked.env.items()},
     }
+    if any(DOLLAR in str(value) for value in variables.values()):
+        variables = {DOLLAR: "$", **variables}
     if (size := len(msgspec.json.encode(variables))) > VARIABLES_BYTES_MAX:
         raise EngineRefused(
-            f"payload and variables have {size} bytes, and a program at Ray gets "
-            f"{VARIABLES_BYTES_MAX}: store them where both reach them, and submit the address"
+            f"The payload and the variables take {size} bytes, but a Ray job can receive at most "
+            f"{VARIABLES_BYTES_MAX}. Store the data where the program can read it, and submit its "
+            "address."
         )
     made = {
         "entrypoint": line,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import struct
 from collections.abc import AsyncIterator
@@ -12,7 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
-VERSION = "/v1.41"
+VERSION = "/v{version}"
 
 
 class Container:
@@ -51,6 +52,10 @@ class DockerServer:
         self.created = 0
         self.stopped: list[str] = []
         self.has_started = asyncio.Event()
+        self.versions = ("1.24", "1.41")  # The oldest and the newest API version.
+        self.used_versions: set[str] = set()
+        self.faults: dict[str, list[int]] = {}  # Statuses for the next requests, by path suffix.
+        self.logins: list[Any] = []  # Of each pull.
         self.lacking_init: asyncio.Barrier | None = None  # for so many requests at a time
 
     @property
@@ -63,6 +68,21 @@ class DockerServer:
         if found is None:
             raise _problem(404, f"No such container: {request.match_info['name']}")
         return found
+
+    @web.middleware
+    async def guard(self, request: web.Request, handler: Any) -> Any:
+        if version := request.match_info.get("version"):
+            if version < self.versions[0]:
+                raise _problem(400, f"client version {version} is too old")
+            if version > self.versions[1]:
+                raise _problem(400, f"client version {version} is too new")
+            self.used_versions.add(version)
+        if statuses := self.faults.get(request.path.rpartition("/")[2]):
+            raise _problem(statuses.pop(0), "database is locked")
+        return await handler(request)
+
+    async def ping(self, request: web.Request) -> web.Response:
+        return web.Response(text="OK", headers={"Api-Version": self.versions[1]})
 
     async def info(self, request: web.Request) -> web.Response:
         return web.json_response({"Name": "host", "DockerRootDir": "/var/lib/docker"})
@@ -123,6 +143,8 @@ class DockerServer:
 
     async def pull(self, request: web.Request) -> web.Response:
         image = f"{request.query['fromImage']}:{request.query['tag']}"
+        login = request.headers.get("X-Registry-Auth")
+        self.logins.append(login and json.loads(base64.urlsafe_b64decode(login)))
         if image not in self.registry:
             raise _problem(404, f"manifest for {image} not found: manifest unknown")
         self.images |= {image, request.query["fromImage"]}
@@ -137,10 +159,12 @@ def _problem(status: int, message: str) -> web.HTTPException:
 
 @asynccontextmanager
 async def docker_at(socket: Path) -> AsyncIterator[DockerServer]:
-    server, app = DockerServer(), web.Application()
+    server = DockerServer()
+    app = web.Application(middlewares=[server.guard])
     name = f"{VERSION}/containers/{{name}}"
     app.add_routes(
         [
+            web.get("/_ping", server.ping),
             web.get(f"{VERSION}/info", server.info),
             web.post(f"{VERSION}/containers/create", server.create),
             web.get(f"{VERSION}/containers/json", server.list),

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import json
+import os
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -11,8 +14,11 @@ import msgspec
 import pytest
 from docker_server import DockerServer, docker_at
 
+from quorate.delegation import base
+from quorate.delegation.containers.api import EngineApi, require_engine
+from quorate.delegation.containers.logins import HUB, login_headers
 from quorate.delegation.containers.spec import ContainerRules
-from quorate.errors import NonRetryable, PayloadInvalid, RetryLater
+from quorate.errors import NonRetryable, PayloadInvalid, QuorateError, RetryLater
 from quorate.executors import BUILT_IN, Tools
 from quorate.testing import ContextStub
 from quorate.worker import Worker
@@ -25,6 +31,8 @@ async def docker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/docker.sock")
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     monkeypatch.setattr("quorate.delegation.transcript.FIRST_SECONDS", 0)
+    monkeypatch.delenv("DOCKER_API_VERSION", raising=False)
+    monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
     async with docker_at(tmp_path / "docker.sock") as server:
         yield server
 
@@ -103,14 +111,17 @@ async def test_a_log_goes_on_where_it_was(docker: DockerServer, tools: Tools) ->
 @pytest.mark.parametrize(
     ("payload", "told"),
     [
-        ({"image": "python:4"}, "python:4 cannot be fetched: manifest for python:4 not found"),
-        ({"image": "python:4", "pull": "never"}, "python:4 is not at this engine"),
+        ({"image": "python:4"}, "python:4 could not be pulled: manifest for python:4 not found"),
+        ({"image": "python:4", "pull": "never"}, "does not have the image python:4"),
         ({"command": ["nothing"]}, "executable file not found"),
-        ({"image": "evil"}, "does not run the image evil, but python, shop:"),
-        ({"volumes": ["/data:/d"]}, "does not mount /data:/d: its flag --container-volumes"),
-        ({"volumes": ["/data/x:/d:ro"]}, "does not mount /data/x"),
+        ({"image": "evil"}, "does not allow the image evil. .* allows python, shop:"),
+        (
+            {"volumes": ["/data:/d"]},
+            "does not allow the volume /data:/d. Its flag --container-volumes",
+        ),
+        ({"volumes": ["/data/x:/d:ro"]}, "does not allow the volume /data/x"),
         ({"memory": "much"}, "cannot read 'much' as a size"),
-        ({"image": "a b"}, "is no image"),
+        ({"image": "a b"}, "is not an image name"),
     ],
 )
 async def test_what_cannot_work_is_told_once(
@@ -127,9 +138,9 @@ async def test_an_image_is_fetched_when_it_is_missing(docker: DockerServer, tool
     job = await begin(tools, stub, image="shop")
     await started(docker, job)
     docker.container.end(137, OOMKilled=True)
-    with pytest.raises(Exception, match="it needed more memory than the host has"):
+    with pytest.raises(Exception, match="container needed more memory than the host has"):
         await job
-    assert stub.reports == [(None, "fetching the image shop")]
+    assert stub.reports == [(None, "Pulling the image shop")]
 
 
 async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
@@ -139,7 +150,7 @@ async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
     job = await begin(tools, stub)
     await started(docker, job)
     tools.tell_leaving()
-    with pytest.raises(RetryLater, match="another one goes on with it"):
+    with pytest.raises(RetryLater, match="Another worker will take over"):
         await job
     assert docker.container.state["Running"]
     tools.on_leaving.clear()
@@ -175,3 +186,159 @@ async def test_several_jobs_find_out_at_once_that_there_is_no_init(
     for container in docker.containers.values():
         container.end(0)
     assert [(await job)["exit_code"] for job in jobs] == [0, 0, 0]
+
+
+def report(docker: DockerServer, value: Any, at: float) -> None:
+    mark = docker.container.environment["QUORATE_MARK"]
+    docker.container.write(f"{mark}a-1.{json.dumps({'result': value})}\n", at)
+
+
+@pytest.mark.parametrize(
+    ("versions", "pinned", "used"),
+    [
+        (("1.44", "1.52"), "", "1.44"),  # Docker 29.0
+        (("1.24", "1.41"), "", "1.41"),
+        (("1.12", "1.40"), "", "1.40"),
+        (("1.44", "1.52"), "1.50", "1.50"),
+    ],
+)
+async def test_the_api_version_is_negotiated(
+    docker: DockerServer,
+    monkeypatch: pytest.MonkeyPatch,
+    versions: tuple[str, str],
+    pinned: str,
+    used: str,
+) -> None:
+    docker.versions = versions
+    monkeypatch.setenv("DOCKER_API_VERSION", pinned)
+    await require_engine()
+    assert docker.used_versions == {used}
+
+
+async def test_a_worker_does_not_start_with_a_version_that_the_engine_rejects(
+    docker: DockerServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    docker.versions = ("1.44", "1.52")
+    monkeypatch.setenv("DOCKER_API_VERSION", "1.41")
+    with pytest.raises(QuorateError, match=r"1\.41 is too old.*unset DOCKER_API_VERSION"):
+        await require_engine()
+    monkeypatch.setenv("DOCKER_API_VERSION", "latest")
+    with pytest.raises(ValueError, match="DOCKER_API_VERSION is 'latest'"):
+        EngineApi()
+
+
+async def test_temporary_errors_and_an_upgrade_of_the_engine_do_not_fail_the_job(
+    docker: DockerServer, tools: Tools
+) -> None:
+    docker.faults = {"create": [503, 500, 429], "start": [502, 500], "logs": [500, 503]}
+    job = await begin(tools)
+    await started(docker, job)
+    docker.versions = ("1.44", "1.52")
+    docker.faults["logs"] += [500, 404]
+    report(docker, 7, 1)
+    docker.container.end(0)
+    assert await job == 7
+    assert (docker.created, docker.used_versions) == (1, {"1.41", "1.44"})
+
+
+@pytest.mark.parametrize("fault", ["status", "error frame", "half a frame"])
+async def test_an_unreadable_log_is_not_an_empty_log(
+    docker: DockerServer, tools: Tools, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(base, "AWAY_SECONDS", 0.02)
+    monkeypatch.setattr(base, "STEADY_SECONDS", -1)  # The running container is never deferred.
+    docker.faults["logs"] = [500] * 100_000 if fault == "status" else []
+    job = await begin(tools)
+    await started(docker, job)
+    frame = b"\3\0\0\0\0\0\0\4oops" if fault == "error frame" else b"\1\0\0\0\0\0\0\77"
+    docker.container.frames.append((1, frame))
+    docker.container.end(0)
+    with pytest.raises(base.WorkFailed, match="its log cannot be read"):
+        await job
+
+
+async def test_a_result_is_found_after_the_log_was_rotated(
+    docker: DockerServer, tools: Tools
+) -> None:
+    stub = ContextStub()
+    job = await begin(tools, stub)
+    await started(docker, job)
+    for number in range(50):
+        docker.container.write("x" * 1000 + "\n", 20 + number / 100)
+    await until(lambda: "".join(stub.lines).count("x") == 50_000)
+    job.cancel()
+    await asyncio.wait((job,))
+    docker.container.frames.clear()
+    report(docker, 7, 21)
+    docker.container.end(0)
+    assert await (await begin(tools, ContextStub(attempt=2, after=stub))) == 7
+
+
+async def test_a_container_that_podman_is_stopping_has_not_succeeded(
+    docker: DockerServer, tools: Tools
+) -> None:
+    stub = ContextStub()
+    job = await begin(tools, stub)
+    await started(docker, job)
+    docker.container.end(0, Status="stopping")
+    docker.container.write("stopping\n", 1)
+    await until(lambda: stub.lines)
+    docker.container.end(143)
+    with pytest.raises(base.WorkFailed, match="exit code 143"):
+        await job
+
+
+@pytest.fixture
+def logins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    helper = tmp_path / "docker-credential-test"
+    helper.write_text(
+        "#!/bin/sh\ncase $(cat) in\n"
+        """ecr.test) echo '{"Username": "AWS", "Secret": "s"}' ;;\n"""
+        """acr.test) echo '{"Username": "<token>", "Secret": "t"}' ;;\n"""
+        "locked.test) echo 'the keychain is locked'; exit 1 ;;\n"
+        "*) echo 'credentials not found in native keychain'; exit 1 ;;\nesac\n"
+    )
+    helper.chmod(0o755)
+    auths = {HUB: b"ann:p:w", "https://old.test/v2/": b"bob:x", "localhost": b"eve:y"}
+    config = {
+        "auths": {key: {"auth": base64.b64encode(text).decode()} for key, text in auths.items()},
+        "credHelpers": {"ecr.test": "test", "gone.test": "that-is-not-installed"},
+        "credsStore": "test",
+    }
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+
+
+@pytest.mark.usefixtures("logins")
+@pytest.mark.parametrize(
+    ("image", "login"),
+    [
+        ("docker.io/acme/private", {"username": "ann", "password": "p:w", "serveraddress": HUB}),
+        ("acme/private", {"username": "ann"}),
+        ("name.with.dots", {"username": "ann"}),
+        ("old.test/app", {"username": "bob"}),
+        ("localhost/app", {"username": "eve"}),
+        ("ecr.test/app", {"username": "AWS", "password": "s"}),
+        ("acr.test/app", {"identitytoken": "t"}),
+    ],
+)
+def test_logins_are_found_as_docker_finds_them(image: str, login: dict[str, str]) -> None:
+    found = json.loads(base64.urlsafe_b64decode(login_headers(image)["X-Registry-Auth"]))
+    assert login.items() <= found.items()
+
+
+@pytest.mark.usefixtures("logins")
+async def test_a_pull_sends_only_its_own_login_and_names_a_broken_helper(
+    docker: DockerServer, tools: Tools
+) -> None:
+    tools.containers = ContainerRules(("*",))
+    for image, kind, text in (
+        ("ecr.test/app", base.EngineRefused, "manifest unknown$"),
+        ("other.test/app", base.EngineRefused, "manifest unknown$"),
+        ("locked.test/app", base.WorkFailed, "anonymous.*the keychain is locked"),
+        ("gone.test/app", base.WorkFailed, "anonymous.*that-is-not-installed could not be run"),
+    ):
+        with pytest.raises(kind, match=text):
+            await (await begin(tools, image=image))
+    assert [login and login["username"] for login in docker.logins] == ["AWS", None, None, None]

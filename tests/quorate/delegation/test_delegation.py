@@ -220,11 +220,11 @@ async def test_work_at_another_host_is_waited_for_and_then_given_up(
     task.cancel()
     await asyncio.wait((task,))
     stub = ContextStub(attempt=2, after=stub)
-    with pytest.raises(RetryLater, match="its work is at a"):
+    with pytest.raises(RetryLater, match="runs on a, but this worker uses b"):
         await run(stub, EngineInMemory("b"), None)
     monkeypatch.setattr(base, "ELSEWHERE_SECONDS", 0)
     stub = ContextStub(attempt=3, after=stub)
-    with pytest.raises(base.WorkFailed, match="has come back"):
+    with pytest.raises(base.WorkFailed, match="no worker for that engine took it over"):
         await run(stub, EngineInMemory("b"), None)
 
 
@@ -285,3 +285,26 @@ async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) 
             output = (await job.wait(60)).output
         assert output["bytes"] == (5 << 20) + 2
         await app.close()
+
+
+@pytest.mark.parametrize("lost", [slice(0, 1), slice(1, 2), slice(0, 3), slice(2, None)])
+async def test_a_result_that_the_log_has_lost_fails_the_job(lost: slice) -> None:
+    engine = EngineInMemory()
+    task = await attempt(engine, ContextStub())
+    code = "import attached\nattached.attach().result('x' * 10_000)"
+    lines, _ = said_by(code, engine.work.environment)
+    assert len(lines) == 4  # Three parts and the closing line.
+    del lines[lost]
+    engine.work.write(*lines)
+    engine.work.end(0)
+    with pytest.raises(base.WorkFailed, match="its result is missing from its log or is damaged"):
+        await task
+
+
+async def test_a_function_without_a_result_has_not_succeeded() -> None:
+    engine = EngineInMemory()
+    task = asyncio.create_task(run(ContextStub(), engine, None, needs_result=True))
+    await engine.has_started.wait()
+    engine.work.end(0)
+    with pytest.raises(base.WorkFailed, match="its result is missing"):
+        await task

@@ -70,7 +70,7 @@ async def test_a_function_runs_in_its_image(docker: DockerServer) -> None:
     ("name", "payload", "kind", "told"),
     [
         ("waits", b"", RetryLater, "the printer is busy"),
-        ("steps", b"", Exception, "steps and waits are saved by workers"),
+        ("steps", b"", Exception, "Steps and waits are not available"),
         ("breaks", b"3", Exception, "3 / 0"),
         ("breaks", b'"x"', Exception, "Expected `int`, got `str`"),
     ],

@@ -19,6 +19,7 @@ from quorate.delegation.kubernetes.api import KubernetesApi
 from quorate.delegation.kubernetes.credentials import Access, find_access
 from quorate.delegation.kubernetes.engine import KubernetesEngine, names_of_all
 from quorate.delegation.kubernetes.spec import KubernetesPayload, manifest_of
+from quorate.delegation.transcript import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
 
@@ -134,11 +135,17 @@ async def test_a_cancelled_job_ends_its_pod(rig: Rig, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("asked", "said"),
     [
-        ({"image": "missing/it"}, "its pod does not start: ErrImagePull: .*not found"),
-        ({"cpu": 99, "start_seconds": 0.2}, "within 0.2 s: no node takes its pod: .*Insufficient"),
+        ({"image": "missing/it"}, "The pod cannot start: ErrImagePull: .*not found"),
+        (
+            {"cpu": 99, "start_seconds": 0.2},
+            "within 0.2 s. The pod cannot be scheduled: .*Insufficient",
+        ),
         ({"node_selector": {"disk": "slow"}, "start_seconds": 0.2}, "didn't match Pod's node"),
         ({"entrypoint": ["python", "-c", "print('why'); exit(3)"]}, "exit code 3: why"),
-        ({"manifest": {"spec": {"template": {"spec": {"restartPolicy": "Always"}}}}}, "not take"),
+        (
+            {"manifest": {"spec": {"template": {"spec": {"restartPolicy": "Always"}}}}},
+            "rejected the Job",
+        ),
     ],
 )
 async def test_it_is_told_why_a_pod_did_not_do_it(
@@ -149,7 +156,7 @@ async def test_it_is_told_why_a_pod_did_not_do_it(
         await rig.run(stub, **asked)
     if "start_seconds" in asked:
         (_, waits_for) = stub.reports[-1]
-        assert str(waits_for).startswith("no node takes its pod: 0/1 nodes")
+        assert str(waits_for).startswith("The pod cannot be scheduled: 0/1 nodes")
 
 
 async def test_a_silent_connection_is_made_anew(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +186,7 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     task = asyncio.create_task(rig.run(stub, code))
     await rig.until(lambda: stub.lines)
     await rig.server.lose_node(rig.job)
-    with pytest.raises(RetryLater, match="begins anew"):
+    with pytest.raises(RetryLater, match="start again in a new pod"):
         await task
     stub = ContextStub(attempt=2, after=stub)
     assert (await rig.run(stub, "print('again')"))["stdout"] == "again\n"
@@ -246,5 +253,152 @@ def test_the_api_is_found_as_kubectl_finds_it(
     access = find_access()
     assert (access.url, access.namespace, access.token()) == ("http://127.0.0.1:1", "n", "ann")
     path.write_text('{"contexts": []}')
-    with pytest.raises(quorate.QuorateError, match="says nothing of use"):
+    with pytest.raises(quorate.QuorateError, match="has no current context"):
         find_access()
+
+
+DOLLARS = "pa$$word $$$ $(QUORATE_JOB_ID) $$(HOME) ${A} $"
+WAITS = HEAD + (
+    "import os, signal, sys\n"
+    "signal.signal(signal.SIGTERM, lambda *_: (job.result('interrupted'), sys.exit(0)))\n"
+    "for n in range(50): print('old', n, 'x' * job.payload['width'])\n"
+    "while not os.path.exists(job.payload['go']): time.sleep(0.01)\n"
+    "print('new'); job.result(7)"
+)
+
+
+async def waiting(rig: Rig, stub: ContextStub, go: Path, width: int = 1) -> asyncio.Task[Any]:
+    """An attempt whose program has written 50 lines and now waits for the file `go`."""
+    task = asyncio.create_task(rig.run(stub, WAITS, given={"go": str(go), "width": width}))
+    await rig.until(lambda: "old 49" in "".join(stub.lines) or task.done())
+    return task
+
+
+async def test_dollar_signs_arrive_unchanged(rig: Rig) -> None:
+    code = HEAD + (
+        f"import os, sys; job.result([job.payload, os.environ['A'], sys.argv[1], {DOLLARS!r}])"
+    )
+    output = await rig.run(
+        ContextStub(), code, given=DOLLARS, env={"A": DOLLARS}, command=[DOLLARS]
+    )
+    assert output == [DOLLARS] * 4
+
+
+async def test_a_log_that_is_unavailable_for_a_while_is_requested_again(rig: Rig) -> None:
+    rig.server.log_faults = [(500, "no route to the node")] * 5
+    task = asyncio.create_task(rig.run(ContextStub(), HEAD + "job.result(7)"))
+    await rig.until(lambda: rig.server.pods)
+    pod = rig.server.pod_of(rig.job)
+    while not pod.is_over:
+        rig.server.log_faults[:] = [(500, "no route to the node")] * 5
+        await asyncio.sleep(0.005)
+    assert await task == 7
+
+
+@pytest.mark.parametrize(
+    "fault", [(500, "no route"), (403, "forbidden"), (200, "unable to retrieve container logs")]
+)
+async def test_a_log_that_stays_unreadable_fails_the_job(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, fault: tuple[int, str]
+) -> None:
+    monkeypatch.setattr(base, "AWAY_SECONDS", 0.02)
+    rig.server.log_faults = [fault] * 100_000
+    with pytest.raises(base.WorkFailed, match=f"its log cannot be read.*{fault[1]}"):
+        await rig.run(ContextStub(), HEAD + "job.result(7)")
+
+
+@pytest.mark.parametrize("width", [1, 1000])  # Long lines move the saved position forward.
+async def test_no_line_is_skipped_after_the_log_was_rotated(
+    rig: Rig, tmp_path: Path, width: int
+) -> None:
+    stub = ContextStub()
+    task = await waiting(rig, stub, tmp_path / "go", width)
+    task.cancel()
+    await asyncio.wait((task,))
+    rig.server.pod_of(rig.job).rotated = 50
+    (tmp_path / "go").touch()
+    stub = ContextStub(attempt=2, after=stub)
+    assert await rig.run(stub) == 7
+    assert "\n".join(stub.lines).splitlines() == [GAP_NOTICE, "new"]
+
+
+@pytest.mark.parametrize(
+    ("lost", "text"),
+    [("pod", "pod was deleted before"), (52, "result is missing"), (53, "has discarded it")],
+)
+async def test_a_result_that_was_lost_while_no_worker_watched_fails_the_job(
+    rig: Rig, tmp_path: Path, lost: Any, text: str
+) -> None:
+    stub = ContextStub()
+    task = await waiting(rig, stub, tmp_path / "go")
+    task.cancel()
+    await asyncio.wait((task,))
+    (tmp_path / "go").touch()
+    pod = rig.server.pod_of(rig.job)
+    await rig.until(lambda: pod.is_over)
+    if lost == "pod":
+        rig.server.pods.clear()
+    else:
+        pod.rotated = lost
+    with pytest.raises(base.WorkFailed, match=text):
+        await rig.run(ContextStub(attempt=2, after=stub))
+
+
+async def test_a_suspended_job_keeps_its_place_for_longer_than_start_seconds(rig: Rig) -> None:
+    rig.server.suspends_new_jobs = True
+    stub = ContextStub()
+    task = asyncio.create_task(rig.run(stub, start_seconds=1e-6))
+    await rig.until(lambda: stub.reports or task.done())
+    assert not (await asyncio.wait((task,), timeout=0.1))[0]
+    assert stub.reports == [(None, engines.SUSPENDED)]
+    task.cancel()
+    await asyncio.wait((task,))
+    task = asyncio.create_task(rig.run(ContextStub(attempt=2, after=stub)))
+    rig.server.resume(rig.job)
+    assert (await task)["exit_code"] == 0
+    assert [*rig.server.created.values()] == [1]
+
+
+async def test_a_job_that_is_suspended_while_it_runs_gets_the_result_of_its_next_pod(
+    rig: Rig, tmp_path: Path
+) -> None:
+    stub = ContextStub()
+    task = await waiting(rig, stub, tmp_path / "go")
+    await rig.server.suspend(rig.job)
+    await rig.until(lambda: (None, engines.SUSPENDED) in stub.reports or task.done())
+    (tmp_path / "go").touch()
+    rig.server.resume(rig.job)
+    assert await task == 7
+    assert "\n".join(stub.lines).splitlines()[50:52] == [base.restart_notice("").text, "old 0 x"]
+    assert [*rig.server.created.values()] == [1]
+
+
+async def test_a_job_that_exceeds_its_deadline_is_not_started_again(
+    rig: Rig, tmp_path: Path
+) -> None:
+    task = await waiting(rig, ContextStub(), tmp_path / "go")
+    await rig.server.exceed_deadline(rig.job)
+    with pytest.raises(base.WorkFailed, match="activeDeadlineSeconds"):
+        await task
+
+
+async def test_a_refused_watch_is_followed_by_a_pause(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    sleep = asyncio.sleep
+
+    async def record(seconds: float) -> None:
+        pauses.append(seconds)
+        await sleep(0)
+
+    rig.server.faults = [(429, {"Retry-After": "7"})]
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", record)
+        assert [event async for event in rig.api.watch(rig.api.pods, {})] == []
+    assert sum(pauses) >= 7
+
+
+def test_a_finished_job_is_kept_until_its_log_can_be_read() -> None:
+    asked = KubernetesPayload("a", manifest={"spec": {"ttlSecondsAfterFinished": 0}})
+    assert manifest_of(asked, "ours", {})["spec"]["ttlSecondsAfterFinished"] == 600

@@ -32,7 +32,7 @@ def test_what_ray_would_replace_arrives_as_it_is() -> None:
 
 def test_more_than_ray_carries_is_refused() -> None:
     asked = RayPayload(command="true", env={"A": "x" * 100_000})
-    with pytest.raises(base.EngineRefused, match="a program at Ray gets 100000"):
+    with pytest.raises(base.EngineRefused, match="can receive at most 100000"):
         submission_of(asked, "quorate-17", OURS)
 
 
