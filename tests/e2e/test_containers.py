@@ -5,11 +5,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 from chaos.live.processes import LocalCluster
-from quorate import Client
+from quorate import Client, attached
 from quorate.delegation.base import EngineAway
 from quorate.delegation.containers.api import EngineApi
 from tests.e2e.conftest import FLAGS
@@ -60,3 +61,16 @@ async def test_a_container_outlives_its_workers_and_the_leader(
     assert output["stdout"].split() == [str(n) for n in range(LINES)]
     view = await job.job()
     assert (view.attempt, view.failures) == (2, 0)
+
+
+async def test_a_large_payload_and_result_arrive_unchanged(
+    cluster: LocalCluster, client: Client, engine: EngineApi
+) -> None:
+    await cluster.worker("first", flags=["--containers", IMAGE])
+    text = "pa$$word $(HOME) ${A} ä\\\n" * 1500
+    code = Path(attached.__file__).read_text() + (
+        "job = attach(); os.write(2, b'not UTF-8: \\xff\\n'); job.result(job.payload)"
+    )
+    payload = {"image": IMAGE, "command": ["python", "-c", code], "payload": text}
+    job = await client.submit("container", payload, max_retries=0)
+    assert await job.result(timeout=120) == text

@@ -115,6 +115,7 @@ class _Plugin(Renewing):
             ) from None
 
     def _take(self, status: Mapping[str, Any]) -> tuple[str, float]:
+        self.tls = None
         if certificate := status.get("clientCertificateData"):
             # A new context also makes new connections, which present the new certificate.
             self.tls = _tls(self._cluster, f"{certificate}\n{status['clientKeyData']}".encode())

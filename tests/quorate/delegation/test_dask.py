@@ -129,3 +129,48 @@ async def test_a_cancelled_job_ends_its_program(cluster: Any, tmp_path: Path) ->
 async def test_how_a_program_fails_is_told(cluster: Any) -> None:
     with pytest.raises(base.WorkFailed, match="exit code 3: why"):
         await attempt(cluster, ContextStub(), "print('why'); exit(3)")
+
+
+def waiting_for(path: Path, then: str) -> str:
+    wait = f"while not os.path.exists({str(path)!r}): time.sleep(0.01)\n"
+    return f"{HEAD}import os; print('ready')\n{wait}{then}"
+
+
+async def test_a_broken_connection_does_not_fail_the_job(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(base, "PAUSE_SECONDS", 0.01)
+    stub, path = ContextStub(), tmp_path / "go"
+    task = attempt(cluster, stub, waiting_for(path, "job.result(job.payload)"), "pa$$word $HOME")
+    await shown(stub, 1)
+    client = await cluster.client()
+    (future,) = client.futures.values()
+    client.scheduler_comm.comm.abort()
+    await future.wait()  # The client has noticed it.
+    path.touch()
+    assert await task == "pa$$word $HOME"
+    assert stub.lines == ["ready"]
+
+
+async def test_a_result_that_the_scheduler_has_discarded_fails_the_job(
+    cluster: Any, tmp_path: Path
+) -> None:
+    stub, path = ContextStub(), tmp_path / "go"
+    task = attempt(cluster, stub, waiting_for(path, "job.result(7)"))
+    await shown(stub, 1)
+    task.cancel()
+    await asyncio.wait((task,))
+    path.touch()
+    client = await cluster.client()
+    (name,) = await client.list_datasets()
+    await (await cluster.found(name))
+
+    def keep_the_last_line(dask_scheduler: Any) -> None:
+        events = dask_scheduler._broker._topics[name].events
+        at, (run, first, lines) = events[-1]
+        events.clear()
+        events.append((at, (run, first + len(lines) - 1, lines[-1:])))
+
+    await client.run_on_scheduler(keep_the_last_line)
+    with pytest.raises(base.WorkFailed, match="its result is missing"):
+        await attempt(cluster, ContextStub(attempt=2, after=stub), "")

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from aiohttp import web
 
 from chaos.live.delegated.rigs import RAY_TOKEN, let_programs_attach, ray
 from quorate.delegation import base
@@ -36,6 +37,71 @@ def test_more_than_ray_carries_is_refused() -> None:
         submission_of(asked, "quorate-17", OURS)
 
 
+def test_a_variable_that_ray_would_change_is_refused() -> None:
+    with pytest.raises(ValueError, match=r"env\.A contains"):
+        RayPayload(command="true", env={"A": "${HOME}"})
+
+
+class RayServer:
+    """Its log socket closes normally in the middle of the result, as Ray's does after an error."""
+
+    def __init__(self, log_errors: int) -> None:
+        self.log_errors, self.submit_errors = log_errors, 2
+        self.log, self.status = "", ""
+
+    async def submit(self, request: web.Request) -> web.Response:
+        if self.submit_errors:
+            self.submit_errors -= 1
+            return web.Response(status=500, text="No available agent to submit job")
+        mark = (await request.json())["runtime_env"]["env_vars"]["QUORATE_MARK"]
+        self.log, self.status = f'one\n{mark}a-1.{{"result": 7}}\n', "RUNNING"
+        return web.json_response({})
+
+    async def details(self, request: web.Request) -> web.Response:
+        return web.json_response({"status": self.status})
+
+    async def tail(self, request: web.Request) -> web.WebSocketResponse:
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        await socket.send_str(self.log[:-4])
+        self.status = "SUCCEEDED"
+        return socket
+
+    async def logs(self, request: web.Request) -> web.Response:
+        if self.log_errors:
+            self.log_errors -= 1
+            return web.Response(status=500, text="Traceback\nConnectionError: the agent is down")
+        return web.json_response({"logs": self.log})
+
+    async def run(self) -> Any:
+        app = web.Application()
+        app.router.add_post("/api/jobs/", self.submit)
+        app.router.add_route("*", "/api/jobs/{name}", self.details)
+        app.router.add_get("/api/jobs/{name}/logs/tail", self.tail)
+        app.router.add_get("/api/jobs/{name}/logs", self.logs)
+        runner = web.AppRunner(app, shutdown_timeout=0)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        api = RayApi(f"http://127.0.0.1:{runner.addresses[0][1]}")
+        try:
+            return await base.run(ContextStub(), RayEngine(api, RayPayload("true")), None)
+        finally:
+            await base.wait_removed()
+            await api.close()
+            await runner.cleanup()
+
+
+async def test_a_log_socket_that_closes_early_loses_no_result(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
+    monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
+    assert await RayServer(log_errors=3).run() == 7
+    monkeypatch.setattr(base, "AWAY_SECONDS", -1)
+    with pytest.raises(base.WorkFailed, match=r"its log cannot be read.*the agent is down"):
+        await RayServer(log_errors=3).run()
+
+
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("ray") is None, reason="ray is large: pip install 'ray[default]'")
@@ -44,8 +110,8 @@ async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
     let_programs_attach(tmp_path)
 
-    async def attempt(stub: ContextStub, code: str, given: Any = None) -> Any:
-        asked = RayPayload(command=["python", "-c", code], stop_seconds=2)
+    async def attempt(stub: ContextStub, code: str, given: Any = None, **env: str) -> Any:
+        asked = RayPayload(command=["python", "-c", code], env=env, stop_seconds=2)
         return await base.run(stub, RayEngine(api, asked), given)
 
     async with ray(tmp_path) as rig:
@@ -54,6 +120,11 @@ async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         code = "import attached; job = attached.attach(); print('$HOME'); job.result(job.payload)"
         assert await attempt(stub, code, {"price": "$5 ${A}"}) == {"price": "$5 ${A}"}
         assert "$HOME" in "\n".join(stub.lines)
+        code = "import attached, os; os.write(1, b'a\\xff\\r'); attached.attach().result(7)"
+        assert await attempt(ContextStub("4"), code) == 7
+        code = "import attached, os; attached.attach().result(os.environ['A'])"
+        text = "pa$$word $HOME ${lower} $"
+        assert await attempt(ContextStub("5"), code, A=text) == text
         with pytest.raises(base.WorkFailed, match="exit code 3: why"):
             await attempt(ContextStub("2"), "print('why'); exit(3)")
         stub = ContextStub("3")
