@@ -56,9 +56,10 @@ class RayApi(HttpApi):
         if reply.is_ok and isinstance(reply.body, dict):
             yield reply.body["logs"]
             return
-        if "UnicodeDecodeError" not in reply.message:
-            raise EngineAway(f"Ray answered {reply.status}: {brief(reply)}")
-        # The Jobs API cannot read a log that is not UTF-8. The State API serves the raw bytes.
+        error = EngineAway(f"Ray answered {reply.status}: {brief(reply)}")
+        if reply.status != 500:
+            raise error
+        # The Jobs API answers 500 if a log is not UTF-8. The State API serves the raw bytes.
         query = {"submission_id": name, "lines": "-1"}
         decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         text = io.IncrementalNewlineDecoder(decoder, translate=True)  # Like the Jobs API.
@@ -66,7 +67,7 @@ class RayApi(HttpApi):
             "GET", "/api/v0/logs/file", query=query, seconds=LOG_SECONDS
         ) as answer:
             if answer.status != 200:
-                raise EngineAway(f"Ray answered {answer.status}: {brief(await reply_of(answer))}")
+                raise error
             async for chunk in answer.content.iter_any():
                 yield text.decode(chunk)
         yield text.decode(b"", final=True)
