@@ -101,7 +101,7 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "alerts": Noun("tell people when jobs fail, wait, or stay away", "alerts"),
     "channels": Noun("ways to tell people of alerts", "alerts", "add_channels"),
     "audit": Noun("who changed what, where keys are asked for", "access.audit"),
-    "mcp": Command("let an assistant look at the cluster (Model Context Protocol)", "mcp"),
+    "mcp": Command("serve the cluster to an AI assistant (Model Context Protocol)", "mcp"),
     "templates": Noun("jobs, schedules, workflows that are defined once", "templates.verbs"),
     "tls": Noun("certificates with which nodes prove who they are", "access.tls"),
 }
