@@ -1,12 +1,14 @@
-"""Holidays from the files that people have: ICS and CSV, as Outlook, Google and offices write them,
-also as the attachment of a saved mail.
+"""Reads holidays from ICS and CSV files, as Outlook, Google and public offices write them, and from
+the attachments of a saved mail.
 
-Read here, in the client: the cluster gets dates, and needs none of the libraries.
+Files are read in the client. The cluster receives only dates, so it needs none of the libraries.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import date
 from typing import Literal
 from unicodedata import category
@@ -15,31 +17,34 @@ from msgspec import Struct
 
 DAY_LABEL_CHARACTERS_MAX = 128
 SHOWN_MAX = 5
-# How files begin that are often taken for calendars, and what helps.
+# The first bytes of files that are often mistaken for calendars, with advice.
 NO_CALENDARS = (
     (b"PK\x03\x04", "a spreadsheet or an archive: save the sheet as CSV, or unpack the archive"),
-    (b"\xd0\xcf\x11\xe0", "a file of Outlook or Excel: save the mail as .eml, the sheet as CSV"),
+    (b"\xd0\xcf\x11\xe0", "an Outlook or Excel file: save a mail as .eml, a sheet as CSV"),
     (b"%PDF", "a PDF: look for the same days as ICS or CSV"),
 )
+# ICS folds long lines by bytes, so a fold may split a UTF-8 character (RFC 5545, section 3.1).
+_SPLIT_CHARACTER = re.compile(rb"(?<=[\x80-\xff])(?:(?:\r\n?|\n)[ \t])+(?=[\x80-\xbf])")
+_LINE_WITH_SPLITS = re.compile(rb"[^\r\n]*(?:(?:\r\n?|\n)[ \t][^\r\n]*)*")
 
 
 class CalendarRefused(ValueError):
-    """The file cannot be read as it is; the text says where, and what helps."""
+    """The file cannot be read. The message says where the problem is and what to do."""
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
-    """Which of the events count, and how the doubtful ones are read."""
+    """Which events count as holidays, and how ambiguous dates are read."""
 
-    years: tuple[int, ...] = ()  # all that the file names, and these of what repeats for ever
+    years: tuple[int, ...] = ()  # only these years; also those to which endless rules expand
     only: str = ""  # a part of the event's name
     category: str = ""
-    timezone: str = ""  # whose days timed events cover
+    timezone: str = ""  # decides which days an event with a time covers
     part_days: bool = False  # also days that an event covers only in part
     dates: Literal["dmy", "mdy", ""] = ""  # how to read 03/04/2026
 
 
 class Event(Struct, frozen=True):
-    """Days in a row, with what filters ask about. `is_whole`: from midnight to midnight."""
+    """Consecutive days with a label. `is_whole`: the event lasts from midnight to midnight."""
 
     label: str
     days: tuple[date, ...]
@@ -55,8 +60,8 @@ class Found(Struct):
 
 
 def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
-    """The holidays in a file. Raises CalendarRefused, and ImportError without the extra that ICS
-    needs."""
+    """The holidays in a file. Raises CalendarRefused, or ImportError if the packages for ICS
+    are not installed."""
     if not raw.strip():
         raise CalendarRefused("the file is empty")
     for mark, what in NO_CALENDARS:
@@ -69,7 +74,7 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
     if given := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
-        raise CalendarRefused(f"{flag} {given} is for {kind}, and this is none: leave it out")
+        raise CalendarRefused(f"{flag} {given} is for {kind} files only: leave it out")
     if calendars:
         from .ics import events_of
 
@@ -86,16 +91,25 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
 def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
     from ..wire.parsing.text import decode_text
 
+    if b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
+        with suppress(UnicodeDecodeError):  # In another encoding, these bytes are whole characters.
+            return _LINE_WITH_SPLITS.sub(_rejoined, raw).decode("utf-8-sig")
     try:
         return decode_text(raw, charset)
     except ValueError as error:
-        if charset or not raw.decode("utf-8", "ignore").isascii():  # mostly it is UTF-8
+        if charset or not raw.decode("utf-8", "ignore").isascii():  # It is damaged UTF-8.
             raise CalendarRefused(str(error)) from None
     notes.append(
         "the file is not UTF-8, so its names were read as Windows-1252; if they look wrong, save "
         "it as UTF-8"
     )
     return raw.decode("cp1252", "replace")
+
+
+def _rejoined(line: re.Match[bytes]) -> bytes:
+    """Moves each fold that splits a character to the end of the line. Line numbers stay valid."""
+    joined = _SPLIT_CHARACTER.sub(b"", line[0])
+    return joined + b"\n " * (len(line[0].splitlines()) - len(joined.splitlines()))
 
 
 def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[date, str]:
@@ -107,8 +121,8 @@ def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[
     if partial and not wanted.part_days:
         chosen = [event for event in chosen if event.is_whole]
         notes.append(
-            f"left out {len(partial)} event(s) that last for a part of a day "
-            f"({_shown(event.label for event in partial)}): --part-days takes them, too"
+            f"left out {len(partial)} event(s) that cover only part of a day "
+            f"({_shown(event.label for event in partial)}): --part-days includes them"
         )
     labels: dict[date, dict[str, None]] = {}
     for event in chosen:
@@ -117,7 +131,7 @@ def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[
                 labels.setdefault(day, {})[event.label] = None
     if not labels:
         years = f" in {', '.join(map(str, wanted.years))}" if wanted.years else ""
-        raise CalendarRefused("; ".join([f"the file names no holidays{years}", *notes]))
+        raise CalendarRefused("; ".join([f"the file has no holidays{years}", *notes]))
     return {day: _joined(labels[day]) for day in sorted(labels)}
 
 

@@ -1,5 +1,5 @@
-"""Dates as people and spreadsheets write them. One like 03/04/2026 is never guessed: another row of
-the file decides it, or the user does.
+"""Dates as people and spreadsheets write them. An ambiguous date such as 03/04/2026 is never
+guessed: another row of the file or the user must decide its order.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _CLOCK = re.compile(
 
 
 class Written(Struct, frozen=True):
-    """A date as it stands in a cell: its numbers, in the order that `order` names; "" is either day
-    or month first. `clock`: the time behind it."""
+    """A date as written in a cell. `order` says whether `first` is the day or the month, and is
+    empty if that is unknown. `clock` is the time after the date."""
 
     text: str
     year: int
@@ -52,7 +52,7 @@ class Written(Struct, frozen=True):
         return not self.order and self.first != self.second and max(self.first, self.second) <= 12
 
     def hint(self) -> Order:
-        """What this one tells of the others in its file."""
+        """The order that this date implies for the other dates in its file."""
         if self.order or max(self.first, self.second) <= 12:
             return ""
         return "dmy" if self.first > 12 else "mdy"
@@ -65,7 +65,7 @@ class Written(Struct, frozen=True):
 
 
 def read_date(text: str) -> Written | None:
-    """None for what is no date."""
+    """Returns None if the text is not a date."""
     text = text.strip()
     if found := _YEAR_FIRST.fullmatch(text):
         if not found[2] and len(found[3] + found[4]) < 4:
@@ -102,15 +102,15 @@ def read_clock(text: str) -> time | None:
         hour = hour % 12 + 12 * (half[0] == "p")
     if (found[4] or "").upper() in ("Z", "UTC") and (hour or minute):
         raise CalendarRefused(
-            f"{text!r} is a time in UTC, and which day that is depends on the place: export local "
-            "dates"
+            f"{text!r} is a time in UTC, and which day that is depends on the time zone: export "
+            "local dates"
         )
     return time(hour, minute) if hour < 24 and minute < 60 else None
 
 
 def order_of(dates: Iterable[tuple[int, Written]], asked: Order) -> Order:
     """How the whole file writes its dates, each given with its line. Raises CalendarRefused where
-    nothing tells it, or rows contradict each other."""
+    nothing decides it, or rows contradict each other."""
     hints: dict[Order, tuple[int, Written]] = {}
     doubtful: tuple[int, Written] | None = None
     for line, written in dates:
@@ -135,6 +135,6 @@ def order_of(dates: Iterable[tuple[int, Written]], asked: Order) -> Order:
         day_first, month_first = written.date("dmy"), written.date("mdy")
         raise CalendarRefused(
             f"line {line}: {written.text!r} is {day_first:%d %B} or {month_first:%d %B}, and no "
-            "other row tells: say --dates dmy (day first) or --dates mdy (month first)"
+            "other row decides: pass --dates dmy (day first) or --dates mdy (month first)"
         )
     return next(iter(hints), "")

@@ -1,5 +1,5 @@
-"""Holidays from iCalendar: what repeats, is moved or cancelled is worked out by libraries; here
-stands which local dates an event covers.
+"""Holidays from iCalendar files. Libraries expand recurring, moved and cancelled events. This
+module decides which local dates each event covers.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from icalendar import Component
 
 INSTALL = "pip install 'quorate[calendars]'"
-YEARS_AHEAD = 3  # of what repeats without an end, this one included
+YEARS_AHEAD = 3  # for events that repeat without an end, including the current year
 FIRST, LAST = date(1970, 1, 1), date(2200, 1, 1)  # what a calendar of the cluster can hold
 TIMES = ("DTSTART", "DTEND", "DURATION", "RRULE", "EXDATE", "RDATE", "RECURRENCE-ID")
-DAY_END = time(23, 59)  # as some write midnight
-PART_OF_A_DAY = timedelta(hours=22)  # also of one that the clocks shorten
+DAY_END = time(23, 59)  # Some programs write midnight like this.
+PART_OF_A_DAY = timedelta(hours=22)  # shorter than any day, even at a clock change
 FAULTS_SHOWN = 5
 WITHIN_A_DAY = ("SECONDLY", "MINUTELY", "HOURLY")
 _BEGINNING, _END = (
     re.compile(rf"^{word}:VCALENDAR\b", re.IGNORECASE | re.MULTILINE) for word in ("BEGIN", "END")
 )
-# Of vCalendar 1.0, which phones and old programs write; a line that ends with = goes on.
+# vCalendar 1.0, which phones and old programs write. A line that ends with = is continued.
 _QUOTED = re.compile(
     r"^(?P<name>[\w-]+)(?P<more>(?:;[^:\r\n]*)?;ENCODING=QUOTED-PRINTABLE[^:\r\n]*):"
     r"(?P<text>(?:.*=\r?\n)*.*)",
@@ -40,7 +40,7 @@ _QUOTED = re.compile(
 def events_of(
     texts: Iterable[str], wanted: Wanted, this_year: int, notes: list[str]
 ) -> Iterator[Event]:
-    """Raises CalendarRefused that names the line, and ImportError with the cure."""
+    """Raises CalendarRefused with the line, or ImportError with the install command."""
     try:
         from icalendar import Calendar
         from recurring_ical_events import of
@@ -55,7 +55,9 @@ def events_of(
             (endless if each.get("UID") in forever else ending).add_component(each)
     own_zone = _zone(wanted.timezone)
     if wanted.timezone and own_zone is None:
-        raise CalendarRefused(f"--timezone {wanted.timezone}: no zone has this name: Europe/Berlin")
+        raise CalendarRefused(
+            f"--timezone {wanted.timezone} is unknown: use a name like Europe/Berlin"
+        )
     zone = own_zone or _zone(zones.pop() if len(zones) == 1 else "")
     for each in of(ending).between(FIRST, LAST):
         yield from _event(each, own_zone, zone, wanted.part_days)
@@ -66,21 +68,23 @@ def events_of(
                 yield replace(event, days=tuple(day for day in event.days if day.year in years))
         if not wanted.years:
             named = ", ".join(map(str, years))
-            notes.append(f"what repeats without an end was taken for {named}: --years takes others")
+            notes.append(
+                f"endless recurring events were expanded for {named}: --years selects others"
+            )
 
 
 def _components(text: str, zones: set[str]) -> list[Component]:
-    """The events of all calendars in it. `zones` gets those that the calendars name."""
+    """The events of all calendars in the text. Adds the calendars' time zones to `zones`."""
     from icalendar import Calendar
 
     text = re.sub(r"\r\n?", "\n", text)
-    text = re.sub(r"[ \t]+\n(?![ \t])", "\n", text)  # behind a value, and not where it goes on
+    text = re.sub(r"[ \t]+\n(?![ \t])", "\n", text)  # trailing blanks, except before a fold
     if len(_BEGINNING.findall(text)) > len(_END.findall(text)):
-        raise CalendarRefused("the file is cut off, as END:VCALENDAR is missing: get it anew")
+        raise CalendarRefused("the file is cut off (END:VCALENDAR is missing): download it again")
     try:
         calendars = Calendar.from_ical(_QUOTED.sub(_plain, text), multiple=True)
     except (ValueError, KeyError, IndexError) as error:
-        raise CalendarRefused(f"this is no whole ICS file: {error}") from None
+        raise CalendarRefused(f"this is not a valid ICS file: {error}") from None
     lines = [n for n, line in enumerate(text.splitlines(), 1) if _begins_event(line)]
     events, faults = [], []
     for calendar in calendars:
@@ -90,7 +94,7 @@ def _components(text: str, zones: set[str]) -> list[Component]:
             line = lines.pop(0) if lines else 0
             if fault := _fault(event):
                 faults.append(f"line {line} ({one_line(event.get('SUMMARY', ''))}): {fault}")
-            event.setdefault("UID", f"line {line}")  # or all without one would be the same
+            event.setdefault("UID", f"line {line}")  # Events without a UID would be merged.
             if str(calendar.get("METHOD", "")).upper() == "CANCEL":
                 event["STATUS"] = "CANCELLED"
             events.append(event)
@@ -115,12 +119,12 @@ def _plain(found: re.Match[str]) -> str:
 
 
 def _fault(event: Component) -> str:
-    """What keeps its days from being known."""
+    """Why the event's days cannot be determined, or an empty string."""
     for name, told in event.errors:
         if name in TIMES:
             return f"{name} cannot be read ({told}): write 20261225"
     if "DTSTART" not in event:
-        return "it has no DTSTART, so no date"
+        return "the event has no DTSTART"
     for rule in _rules(event):
         if str((rule.get("FREQ") or [""])[0]).upper() in WITHIN_A_DAY:
             return "it repeats within a day, which no holiday does: delete it from the file"
@@ -137,7 +141,7 @@ def _is_endless(event: Component) -> bool:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """Also by the names that Windows has. None for one that nobody knows."""
+    """The zone with this IANA or Windows name, or None if the name is unknown."""
     from icalendar.timezone import tzp
 
     return tzp.timezone(name) if name else None
@@ -146,7 +150,7 @@ def _zone(name: str) -> tzinfo | None:
 def _event(
     event: Component, own_zone: tzinfo | None, zone: tzinfo | None, part_days: bool
 ) -> Iterator[Event]:
-    """Nothing of one that was called off."""
+    """Yields the days of an event, or nothing if it was cancelled."""
     if str(event.get("STATUS", "")).upper() == "CANCELLED":
         return
     label = one_line(event.get("SUMMARY", ""))
@@ -155,7 +159,7 @@ def _event(
     is_whole = True
     if isinstance(first, datetime):
         if not part_days and _is_utc(first) and _is_utc(end) and end - first < PART_OF_A_DAY:
-            zone = zone or UTC  # it does not count, wherever it is
+            zone = zone or UTC  # The event is left out in any time zone.
         first, end = (_local(each, own_zone, zone, label) for each in (first, end))
         is_whole = first.time() == time() and (end.time() == time() or end.time() >= DAY_END)
         is_whole = is_whole and end > first
@@ -171,14 +175,14 @@ def _moment(event: Component, name: str) -> Any:
 
 
 def _local(moment: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label: str) -> datetime:
-    """On the clock of the place that the event, the file or the user names."""
+    """The local time in the zone that the user, the event or the file names."""
     if moment.tzinfo is None:
         return moment
     if own_zone is None and moment.utcoffset() == timedelta() and _is_utc(moment):
         if zone is None:
             raise CalendarRefused(
                 f"{label or 'an event'} begins at {moment:%Y-%m-%d %H:%M} UTC, and which day that "
-                "is depends on the place: say --timezone Europe/Berlin"
+                "is depends on the time zone: pass --timezone Europe/Berlin"
             )
         own_zone = zone
     return (moment.astimezone(own_zone) if own_zone else moment).replace(tzinfo=None)
@@ -189,7 +193,7 @@ def _is_utc(moment: datetime) -> bool:
 
 
 def _categories(event: Component) -> tuple[str, ...]:
-    """One line of several, or several lines."""
+    """Categories may be listed in one line or in several lines."""
     found = event.get("CATEGORIES", [])
     lines = found if isinstance(found, list) else [found]
     return tuple(one_line(each) for line in lines for each in getattr(line, "cats", [line]))

@@ -18,14 +18,14 @@ ENDINGS = (".ics", ".ical", ".vcs", ".csv")
 
 
 def parts_of(raw: bytes) -> list[tuple[bytes, str]]:
-    """The calendars in it, each with the character set that is declared; a file that is no mail is
-    one itself."""
+    """The attached calendars, each with its declared character set. A file that is not a mail is
+    returned as the only part."""
     if _IS_MAIL.match(raw[:HEAD_BYTES]) is None:
         return [(raw, "")]
     message = message_from_bytes(raw, policy=policy.default)
     parts = list(_calendars(message))
     if not parts:
-        raise CalendarRefused("no calendar is attached to this mail: ICS or CSV")
+        raise CalendarRefused("no calendar is attached to this mail: expected an ICS or CSV file")
     return parts
 
 

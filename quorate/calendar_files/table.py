@@ -50,7 +50,7 @@ def events_of(text: str, dates: Order) -> list[Event]:
         try:
             start, end = _written(row, columns, "start"), _written(row, columns, "end")
             if start is None:
-                raise CalendarRefused("it has no date")
+                raise CalendarRefused("the row has no date")
             found.append((row, start, end))
         except CalendarRefused as error:
             faults.append(f"line {row[0]}: {error}")
@@ -76,7 +76,7 @@ def _refuse(faults: Sequence[str]) -> None:
 
 def _rows_of(text: str) -> list[Row]:
     """Split at the separator that leaves dates alone in their cells; without empty rows."""
-    text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # which Excel reads, and shows to nobody
+    text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
     best: list[Row] = []
     most = (-1, -1)
     for separator in SEPARATORS:
@@ -88,7 +88,7 @@ def _rows_of(text: str) -> list[Row]:
                     rows.append((line, [cell.strip() for cell in cells]))
                 line = reader.line_num + 1
         except csv.Error as error:
-            raise CalendarRefused(f"line {line}: this is no CSV ({error})") from None
+            raise CalendarRefused(f"line {line}: this is not valid CSV ({error})") from None
         dated = sum(any(map(_is_date, cells)) for _, cells in rows)
         if (rank := (dated, max((len(cells) for _, cells in rows), default=0))) > most:
             best, most = rows, rank
@@ -103,8 +103,8 @@ def _is_date(cell: str) -> bool:
 
 
 def _columns_of(rows: Sequence[Row]) -> tuple[int, dict[str, int]]:
-    """How many rows stand above the days, and where what stands. A title may be the first of them.
-    Without a header the dates tell their column, and the first text beside them is the name."""
+    """The number of title and header rows, and the index of each known column. Without a header,
+    date columns are recognized by their values, and the first text column is the label."""
     for place, (_, cells) in enumerate(rows):
         if any(map(_is_date, cells)):
             dated = [n for n, cell in enumerate(cells) if _is_date(cell)]
@@ -134,7 +134,7 @@ def _written(row: Row, columns: dict[str, int], name: str) -> Written | None:
     text = _cell(row[1], columns, name)
     found = read_date(text)
     if text and found is None:
-        raise CalendarRefused(f"{text!r:.60} is no date: write 2026-12-25")
+        raise CalendarRefused(f"{text!r:.60} is not a date: write 2026-12-25")
     return found
 
 
@@ -153,14 +153,14 @@ def _event(
         raise CalendarRefused(f"it lasts from {first} to {last}: correct one of them")
     begins = _time(start, _cell(cells, columns, "start_time"))
     ends = _time(end, _cell(cells, columns, "end_time")) if end is not None else None
-    if ends == MIDNIGHT and last > first:  # the moment at which it is over
+    if ends == MIDNIGHT and last > first:  # The end is exclusive.
         last -= timedelta(days=1)
     is_all_day = _cell(cells, columns, "all_day").lower() in YES
     is_whole = is_all_day or (
         begins in (None, MIDNIGHT) and (ends in (None, MIDNIGHT) or ends >= DAY_END)
     )
     if begins == ends == MIDNIGHT and end is not None and _date(end, order) == first:
-        is_whole = True  # some programs write so of one day
+        is_whole = True  # Some programs write a single whole day like this.
     categories = re.split(r"[;,]", _cell(cells, columns, "category"))
     return Event(
         one_line(_cell(cells, columns, "label" if "label" in columns else "description")),
@@ -174,7 +174,7 @@ def _date(written: Written, order: Order) -> date:
     try:
         return written.date(order)
     except ValueError as error:
-        raise CalendarRefused(f"{written.text!r} is no date ({error})") from None
+        raise CalendarRefused(f"{written.text!r} is not a date ({error})") from None
 
 
 def _time(written: Written, cell: str) -> time | None:

@@ -88,6 +88,18 @@ def test_events_cover_local_dates(events: list[str], head: str, found: str) -> N
     assert " ".join(days(ics(*events, head=head))) == found
 
 
+@pytest.mark.parametrize("fold", [b"\r\n ", b"\n\t"])
+def test_a_line_may_be_folded_inside_a_character(fold: bytes) -> None:
+    label = "元旦 für 🎉".encode()
+    for at in range(1, len(label)):
+        parts = label[:at].rstrip(b" ") + fold + label[len(label[:at].rstrip(b" ")) :]
+        raw = ics(f"SUMMARY:X\n{DAY}20261224").encode().replace(b"X", parts)
+        assert days(raw) == {"12-24": label.decode()}
+    broken = ics(f"SUMMARY:X\n{DAY}20261224", "DTSTART:soon").encode()
+    with pytest.raises(CalendarRefused, match="line 9 "):
+        days(broken.replace(b"X", label[:1] + fold + label[1:]))
+
+
 def test_a_mail_brings_its_calendar_and_a_later_one_calls_it_off() -> None:
     event = "SUMMARY:Betriebsferien f=C3=BCr\n  alle\nDTSTART;VALUE=3DDATE:20261224"
     head = "From: Ann <ann@example.org>\nMIME-Version: 1.0\n"
@@ -150,8 +162,8 @@ def test_only_some_events_are_holidays() -> None:
         ("date\n03/04/2026", {}, "line 2: '03/04/2026' is 03 April or 04 March.*--dates dmy"),
         ("date\n12/25/2026", {"dates": "dmy"}, "line 2: '12/25/2026' does not fit --dates dmy"),
         ("date\n12/25/2026\n25/12/2026", {}, "line 3 writes the day first .*line 2 the month"),
-        ("date,name\n2026-12-25,A\nsoon,B\n2026-02-30,C", {}, "line 3: 'soon' is no date"),
-        ("date,name\n2026-12-25,A\n2026-02-30,C", {}, "line 3: '2026-02-30' is no date"),
+        ("date,name\n2026-12-25,A\nsoon,B\n2026-02-30,C", {}, "line 3: 'soon' is not a date"),
+        ("date,name\n2026-12-25,A\n2026-02-30,C", {}, "line 3: '2026-02-30' is not a date"),
         ("name,when\nA,B", {}, "no column has dates"),
         ("date\n2026-12-25", {"timezone": "Europe/Berlin"}, "--timezone Europe/Berlin is for ICS"),
         ("PK\x03\x04", {}, "save the sheet as CSV"),
