@@ -1,3 +1,6 @@
-"""What other schedulers keep, read as schedules of Quorate: one file a format, from text or plain
-data to `Planned` and `Refused`. None of them asks a cluster or runs what it reads.
+"""Readers for the files of other schedulers, one module per format.
+
+A reader turns text or plain data into `Planned` schedules and `Refused` entries. A planned schedule
+fires when its source would have fired, and its notes name every known difference. No reader
+contacts a cluster or executes the file that it reads.
 """

@@ -1,6 +1,6 @@
-"""What Celery beat runs: `beat_schedule` of an application, its file, and django-celery-beat.
+"""Schedules of Celery beat: an app's `beat_schedule`, beat's own file, and django-celery-beat.
 
-A job carries the arguments as `quorate.celery` hands them to the tasks, which keep their names.
+The tasks keep their names, and the payload has the arguments in the form of `quorate.celery`.
 """
 
 from __future__ import annotations
@@ -8,63 +8,130 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from msgspec.structs import replace
+
 from ..durations import to_rfc3339
+from ..wire.parsing.timing.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
 from . import pickled
-from .planned import SWITCHED_OFF, WEEK_SECONDS, CannotCarry, Entry, Planned, Refused, about
-from .python_values import kind, moment_span, plain, zone_name
+from .cron_lines import Field, cron_line, expand
+from .documents import line_of
+from .planned import (
+    SWITCHED_OFF,
+    UNANCHORED,
+    WEEK_SECONDS,
+    CannotCarry,
+    Entry,
+    Planned,
+    Refused,
+    about,
+    in_zone,
+    interval,
+)
+from .python_values import has_dates, kind, moment, moment_span, plain, zone_name
 
 SECONDS = {
     "days": 86_400.0, "hours": 3_600.0, "minutes": 60.0, "seconds": 1.0, "microseconds": 1e-6,
 }  # fmt: skip
 MODELS = "django_celery_beat."
 Tables = Mapping[str, Mapping[Any, Mapping[str, Any]]]
-_DAY_NAME = re.compile(r"[a-z]{3,}", re.IGNORECASE)
+# The attributes of a `crontab`, which are also the columns of django-celery-beat, in cron's order.
+CRON_FIELDS = {
+    MINUTE: "minute", HOUR: "hour", DAY: "day_of_month", MONTH: "month_of_year",
+    WEEKDAY: "day_of_week",
+}  # fmt: skip
+CLEANUP = "celery.backend_cleanup"
+DEFAULT_QUEUE = "celery"
 
 
 def from_app(app: Any) -> list[Entry]:
-    """`beat_schedule` of an application in this process."""
-    timezone = zone_name(app.conf.timezone) or "UTC"
-    return [
-        _entry(str(name), str(each["task"]), each["schedule"], each, timezone)
-        for name, each in (app.conf.beat_schedule or {}).items()
-    ]
-
-
-def read_shelf(stored: Mapping[bytes, bytes]) -> list[Entry]:
-    """The file `celerybeat-schedule`. Nothing that it holds is called."""
-    timezone = pickled.read(stored[b"tz"]) if b"tz" in stored else None
-    entries = []
-    for name, made in pickled.read(stored[b"entries"]).items():
-        _, task, _, _, schedule, args, kwargs, options = made.args
-        more = {"args": args, "kwargs": kwargs, "options": options}
-        entries.append(_entry(str(name), str(task), schedule, more, zone_name(timezone) or "UTC"))
-    return [each for each in entries if each.name != "celery.backend_cleanup"]
-
-
-def read_models(
-    tables: Mapping[str, Mapping[Any, Mapping[str, Any]]], timezone: str
-) -> list[Entry]:
-    """The tables of django-celery-beat: by name, then by key, the fields."""
-    entries = []
-    for row in tables.get("periodictask", {}).values():
-        if row["task"] == "celery.backend_cleanup":
-            continue
-        args, kwargs = (json.loads(row.get(name) or "null") for name in ("args", "kwargs"))
-        options = {"queue": row.get("queue"), "expires": row.get("expire_seconds")}
-        more = {"args": args, "kwargs": kwargs, "options": options}
-        when = _model_of(row, tables)
-        entry = _entry(str(row["name"]), str(row["task"]), when, more, timezone)
-        if isinstance(entry, Planned):
-            entry = _with_model(entry, row)
-        entries.append(entry)
+    """The `beat_schedule` of an application in this process."""
+    # Beat does both at its start. Task modules and signal receivers may add periodic tasks.
+    app.loader.import_default_modules()
+    app.finalize()
+    timezone = zone_name(app.timezone)
+    entries: list[Entry] = []
+    for name, each in (app.conf.beat_schedule or {}).items():
+        task, schedule = str(each.get("task") or ""), each.get("schedule")
+        if problem := _problem(task, schedule, timezone):
+            entries.append(Refused(text=task, name=str(name), why=problem))
+        else:
+            more = {**each, "options": _routed(app, task, each)}
+            entries.append(_entry(str(name), task, schedule, more, timezone or "UTC"))
     return entries
 
 
+def _problem(task: str, schedule: Any, timezone: str | None) -> str:
+    if not task or schedule is None:
+        return "the entry needs both `task` and `schedule`"
+    if kind(schedule) == "crontab" and getattr(schedule, "nowfun", None):
+        return "the crontab has its own clock (nowfun): remove it, and set the app's `timezone`"
+    if kind(schedule) == "crontab" and timezone is None:
+        return "the app's time zone has no name: set `timezone`, for example to 'Europe/Berlin'"
+    return ""
+
+
+def _routed(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+    """The entry's options, with the queue that the task or `task_routes` selects."""
+    options = dict(entry.get("options") or {})
+    if not options.get("queue"):
+        queue = getattr(app.tasks.get(task), "queue", None)
+        if not queue:
+            arguments = entry.get("args") or (), entry.get("kwargs") or {}
+            queue = app.amqp.router.route({}, task, *arguments).get("queue")
+        name = getattr(queue, "name", queue)
+        options["queue"] = None if name == DEFAULT_QUEUE else name
+    return options
+
+
+def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Entry]:
+    """The file `celerybeat-schedule`. Its pickles are read as data, and never executed. `timezone`
+    applies if the file names none."""
+    if b"tz" in stored:
+        timezone = zone_name(pickled.read(stored[b"tz"])) or timezone
+    entries = []
+    for name, made in pickled.read(stored[b"entries"]).items():
+        _, task, last_run_at, _, schedule, args, kwargs, options = made.args
+        more = {"args": args, "kwargs": kwargs, "options": options, "last_run_at": last_run_at}
+        entries.append(_entry(str(name), str(task), schedule, more, timezone))
+    return [each for each in entries if each.name != CLEANUP]
+
+
+def read_models(tables: Tables, timezone: str) -> list[Entry]:
+    """The tables of django-celery-beat, as rows by table name and primary key."""
+    entries: list[Entry] = []
+    for row in tables.get("periodictask", {}).values():
+        name, task = str(row["name"]), str(row["task"])
+        if task == CLEANUP:
+            continue
+        try:
+            entry = _entry(name, task, _model_of(row, tables), _call_of(row), timezone)
+            entry = _with_model(entry, row) if isinstance(entry, Planned) else entry
+        except ValueError as error:
+            entry = Refused(text=task, name=name, why=str(error))
+        entries.append(replace(entry, line=line_of(row)))
+    return entries
+
+
+def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
+    """The columns of a periodic task in the form of a `beat_schedule` entry."""
+    decoded = {}
+    for name in ("args", "kwargs", "headers"):
+        try:
+            decoded[name] = json.loads(row.get(name) or "null") or None
+        except ValueError as error:
+            raise CannotCarry(f"`{name}` is not valid JSON: {error}") from None
+    options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
+    options |= {"expires": row.get("expire_seconds"), "priority": row.get("priority")}
+    options["headers"] = decoded.pop("headers")
+    last = row.get("last_run_at") or row.get("start_time")
+    return {**decoded, "options": options, "last_run_at": _instant(last) if last else None}
+
+
 def tables_of_fixture(rows: Sequence[Mapping[str, Any]]) -> dict[str, dict[Any, dict[str, Any]]]:
-    """What `manage.py dumpdata django_celery_beat` has printed."""
+    """Reads the output of `manage.py dumpdata django_celery_beat`."""
     tables: dict[str, dict[Any, dict[str, Any]]] = {}
     for row in rows:
         if str(row["model"]).startswith(MODELS):
@@ -74,14 +141,16 @@ def tables_of_fixture(rows: Sequence[Mapping[str, Any]]) -> dict[str, dict[Any, 
 
 
 def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
-    """The schedule that a periodic task refers to, with the kind of it."""
+    """The schedule row that a periodic task refers to, with its kind."""
     for name in ("crontab", "interval", "clocked", "solar"):
         key = row.get(name, row.get(f"{name}_id"))
         if key is not None:
-            return {
-                "kind": name,
-                **tables.get(f"{name}schedule", tables.get(name, {})).get(key, {}),
-            }
+            found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
+            if found is None:
+                raise CannotCarry(
+                    f"its {name} schedule {key} is missing: export all of django_celery_beat"
+                )
+            return {"kind": name, **found}
     return {"kind": "none"}
 
 
@@ -95,7 +164,7 @@ def _with_model(entry: Planned, row: Mapping[str, Any]) -> Planned:
         if row.get(field):
             body[name] = to_rfc3339(_instant(row[field]))
     body["tags"] = about(str(row.get("description") or ""))
-    return Planned(text=entry.text, name=entry.name, body=body, told=entry.told)
+    return replace(entry, body=body)
 
 
 def _entry(
@@ -103,7 +172,8 @@ def _entry(
 ) -> Planned | Refused:
     text = task
     try:
-        when = _timing(schedule, timezone)
+        fired_at = moment(more.get("last_run_at"))
+        when = _timing(schedule, timezone, fired_at, is_relative=bool(more.get("relative")))
         text += f" {when.get('schedule') or when.get('every_seconds') or when.get('at')}"
         args = plain(more.get("args") or [], "an argument")
         named = plain(more.get("kwargs") or {}, "an argument")
@@ -112,6 +182,10 @@ def _entry(
             "overlap": "allow_all", "catchup": "one", "timeout_seconds": WEEK_SECONDS,
         }  # fmt: skip
         told = ["tasks keep their names: import Celery from quorate.celery where they are defined"]
+        if "every_seconds" in when and "anchor" not in when:
+            told.append(UNANCHORED)
+        if has_dates([more.get("args"), more.get("kwargs")]):
+            told.append("dates in the arguments reach the task as ISO 8601 strings")
         _add_options(body, more.get("options") or {}, told)
         return Planned(text=text, name=name, body=body, told=told)
     except (CannotCarry, KeyError, TypeError, ValueError) as error:
@@ -119,8 +193,11 @@ def _entry(
 
 
 def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[str]) -> None:
-    if options.get("queue"):
-        body["queue"] = str(options["queue"])
+    for name in ("countdown", "eta"):
+        if options.get(name):
+            raise CannotCarry(f"the option {name} delays each run: put the delay into the schedule")
+    if queue := options.get("queue"):
+        body["queue"] = str(getattr(queue, "name", queue))
     expires = moment_span(options.get("expires"))
     if expires:
         body["queue_timeout_seconds"] = expires.total_seconds()
@@ -128,55 +205,92 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[st
     if dropped := [
         name for name, value in options.items() if value is not None and name not in known
     ]:
-        told.append(f"dropped: {', '.join(dropped)}")
+        told.append(f"these options are dropped: {', '.join(dropped)}")
 
 
-def _timing(schedule: Any, timezone: str) -> dict[str, Any]:
+def _timing(
+    schedule: Any, timezone: str, fired_at: datetime | None = None, *, is_relative: bool = False
+) -> dict[str, Any]:
+    is_pickled = isinstance(schedule, pickled.Made)
     if isinstance(schedule, Mapping):
-        return _timing_of_model(schedule, timezone)
-    if span := moment_span(schedule):
-        return {"every_seconds": span.total_seconds()}
+        return _timing_of_model(schedule, timezone, fired_at)
     if kind(schedule) == "crontab":
-        if isinstance(schedule, pickled.Made):
+        if is_pickled:
             minute, hour, weekday, day, month = schedule.args
         else:
             _, (minute, hour, weekday, day, month), *_ = schedule.__reduce__()
-        return {"schedule": _line(minute, hour, day, month, weekday), "timezone": timezone}
+        fields = []
+        for (place, name), written in zip(
+            CRON_FIELDS.items(), (minute, hour, day, month, weekday), strict=True
+        ):
+            # A live crontab has already expanded its fields, and may have consumed a generator.
+            selected = getattr(schedule, name, None)
+            fields.append(Field(_text(written), selected) if selected else _field(place, written))
+        return _cron(fields, timezone)
+    every = schedule
     if kind(schedule) == "schedule":
-        every = schedule.args[0] if isinstance(schedule, pickled.Made) else schedule.run_every
-        if span := moment_span(every):
-            return {"every_seconds": span.total_seconds()}
+        every, is_relative = (
+            schedule.args[:2] if is_pickled else (schedule.run_every, schedule.relative)
+        )
+    if span := moment_span(every):
+        return (
+            _relative(span, timezone) if is_relative else interval(span.total_seconds(), fired_at)
+        )
     raise CannotCarry(
-        f"no node knows when {kind(schedule)} is: run it by a cron line, or submit it from a task"
+        f"a {kind(schedule)} schedule has no equivalent: use a crontab or an interval, or submit "
+        "the job from another task"
     )
 
 
-def _timing_of_model(row: Mapping[str, Any], timezone: str) -> dict[str, Any]:
+def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
+    """With `relative`, Celery rounds each run down to the interval's largest unit."""
+    units = (timedelta(days=1), timedelta(hours=1), timedelta(minutes=1))
+    unit = next((each for each in units if span >= each), span)
+    if span == units[0]:
+        return in_zone("0 0 * * *", timezone, gap="shift", overlap="first")
+    if span == units[1]:
+        return {"schedule": "0 * * * *", "timezone": timezone}
+    if unit >= units[1] and timezone != "UTC":
+        raise CannotCarry("a `relative` interval of several hours or days is local: use a crontab")
+    return interval((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
+
+
+def _timing_of_model(
+    row: Mapping[str, Any], timezone: str, fired_at: datetime | None
+) -> dict[str, Any]:
     if row["kind"] == "crontab":
-        names = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
-        line = _line(*(row[name] for name in names))
-        return {"schedule": line, "timezone": row.get("timezone") or timezone}
+        fields = [_field(place, row[name]) for place, name in CRON_FIELDS.items()]
+        return _cron(fields, row.get("timezone") or timezone)
     if row["kind"] == "interval":
-        return {"every_seconds": row["every"] * SECONDS[row["period"]]}
+        return interval(row["every"] * SECONDS[row["period"]], fired_at)
     if row["kind"] == "clocked":
         return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
-    raise CannotCarry("it follows the sun or has no time: give it a crontab or an interval")
+    raise CannotCarry("it follows the sun or has no schedule: give it a crontab or an interval")
 
 
 def _instant(value: Any) -> datetime:
-    """What Django stores without a zone is UTC."""
+    """Django stores a datetime without a time zone as UTC."""
     found = value if isinstance(value, datetime) else datetime.fromisoformat(str(value))
     return found if found.tzinfo else found.replace(tzinfo=UTC)
 
 
-def _line(*given: Any) -> str:
-    """All fields have to fit, which the plus before the weekday says."""
-    minute, hour, day, month, weekday = (_field(each) for each in given)
-    both = "+" if weekday[0] != "*" and day[0] != "*" else ""
-    return f"{minute} {hour} {day} {month} {both}{weekday}"
+def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
+    """In Celery all five fields must match."""
+    return in_zone(cron_line(fields, both_days=True), timezone, gap="shift", overlap="first")
 
 
-def _field(value: Any) -> str:
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return ",".join(str(each) for each in sorted(value))
-    return _DAY_NAME.sub(lambda name: name[0][:3].lower(), str(value).replace(" ", ""))
+def _text(value: Any) -> str:
+    """The spelling of a field that is a string or a number. Other values have none."""
+    return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
+
+
+def _field(place: int, value: Any) -> Field:
+    if text := _text(value):
+        return Field(text, expand(place, text, wraps=True))
+    if isinstance(value, pickled.Made) and kind(value) in ("range", "xrange"):
+        value = range(*value.args)[:100]  # No field has more values than this.
+    elif isinstance(value, pickled.Made) and kind(value) in ("set", "frozenset"):
+        (value,) = value.args
+    if not isinstance(value, list | tuple | set | frozenset | range):
+        raise CannotCarry(f"a crontab field is a {kind(value)}: write it as a string or a list")
+    return Field("", expand(place, ",".join(map(str, value))))

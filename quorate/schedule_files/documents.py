@@ -1,63 +1,102 @@
-"""YAML and JSON with their places: whoever reads a message wants the line."""
+"""Reads YAML and JSON, and keeps the line numbers that messages need."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import json.decoder
+import json.scanner
+import re
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-NEEDS = "this is YAML: pip install 'quorate[yaml]', or hand over JSON (kubectl get ... -o json)"
+NEEDS = (
+    "reading YAML needs an extra package: pip install 'quorate[yaml]', or use JSON "
+    "(kubectl get ... -o json)"
+)
+_YAML_TAG = "tag:yaml.org,2002:"
 
 
 class Document(NamedTuple):
-    """`line`: where it begins, 0 in JSON."""
+    """`line` is where the value starts, or 0 if the whole file is one line."""
 
     line: int
     value: Any
+
+
+class _Located(dict[Any, Any]):
+    """An object that knows the line where it starts."""
+
+    line = 0
+
+
+def line_of(value: Any) -> int:
+    """The line of an object that this module has read, or 0."""
+    return value.line if isinstance(value, _Located) else 0
 
 
 def is_json(text: str) -> bool:
     return text.lstrip()[:1] in ("{", "[")
 
 
-def json_documents(text: str) -> list[Document]:
-    """One value, or several, one behind the other. Raises ValueError."""
-    decoder, at, found = json.JSONDecoder(), 0, []
-    text = text.strip()
-    while at < len(text):
-        value, at = decoder.raw_decode(text, at)
-        found.append(Document(0, value))
-        while text[at : at + 1] in (" ", "\t", "\r", "\n", ","):
-            at += 1
+def json_documents(
+    text: str, object_hook: Callable[[dict[str, Any]], Any] | None = None
+) -> list[Document]:
+    """One value, or several in a row. Raises ValueError."""
+    breaks = [found.start() for found in re.finditer("\n", text)] if "\n" in text.strip() else []
+
+    def parse_object(source: tuple[str, int], *arguments: Any) -> tuple[Any, int]:
+        value, end = json.decoder.JSONObject(source, *arguments)  # type: ignore[attr-defined]
+        if isinstance(value, dict) and breaks:
+            value = _Located(value)
+            value.line = bisect_left(breaks, source[1]) + 1
+        return value, end
+
+    # Only the scanner that is written in Python reports where an object starts.
+    decoder: Any = json.JSONDecoder(object_hook=object_hook)
+    decoder.parse_object = parse_object
+    decoder.scan_once = json.scanner.py_make_scanner(decoder)  # type: ignore[attr-defined]
+    found, at, start = [], 0, re.compile(r"[^\s,\x1a]")
+    while following := start.search(text, at):
+        value, at = decoder.raw_decode(text, following.start())
+        found.append(Document(line_of(value), value))
     return found
 
 
 def yaml_documents(text: str) -> list[Document]:
-    """Each document; of a list of Kubernetes' each item. Raises ValueError."""
+    """The documents of a YAML stream, read as kubectl reads them. Raises ValueError."""
     try:
         import yaml
     except ImportError:
         raise ValueError(NEEDS) from None
     try:
-        return list(_documents(yaml, text))
+        values = [*yaml.load_all(text.rstrip("\x1a"), _loader(yaml))]
     except yaml.YAMLError as error:
         problem = " ".join(str(error).split()).replace('in "<unicode string>", ', "")
-        cure = ": fill in the template first (`helm template`)" if "{{" in text else ""
-        raise ValueError(f"{problem}{cure}") from None
+        advice = ": render the template first (`helm template`)" if "{{" in text else ""
+        raise ValueError(f"{problem}{advice}") from None
+    return [Document(line_of(value), value) for value in values]
 
 
-def _documents(yaml: Any, text: str) -> Iterator[Document]:
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
-    try:
-        while loader.check_node():
-            node = loader.get_node()
-            value = loader.construct_document(node)
-            items = value.get("items") if isinstance(value, dict) else None
-            if isinstance(items, list):
-                places = next(part for name, part in node.value if name.value == "items")
-                for place, item in zip(places.value, items, strict=True):
-                    yield Document(place.start_mark.line + 1, item)
-            else:
-                yield Document(node.start_mark.line + 1, value)
-    finally:
-        loader.dispose()
+def _loader(yaml: Any) -> Any:
+    """A safe loader. For Kubernetes, `=`, `2027-01-01` and `12:30` are strings, while PyYAML reads
+    them as a special value, a date and a number in base 60."""
+    loader: Any = type("Loader", (getattr(yaml, "CSafeLoader", yaml.SafeLoader),), {})
+
+    def mapping(self: Any, node: Any) -> Iterator[_Located]:
+        value = _Located()
+        value.line = node.start_mark.line + 1
+        yield value
+        value.update(self.construct_mapping(node))
+
+    def number(self: Any, node: Any) -> Any:
+        if ":" in node.value:
+            return node.value
+        return yaml.SafeLoader.yaml_constructors[node.tag](self, node)
+
+    loader.add_constructor(f"{_YAML_TAG}map", mapping)
+    for tag in ("int", "float"):
+        loader.add_constructor(f"{_YAML_TAG}{tag}", number)
+    for tag in ("value", "timestamp", "merge"):
+        loader.add_constructor(f"{_YAML_TAG}{tag}", lambda self, node: node.value)
+    return loader

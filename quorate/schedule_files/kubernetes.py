@@ -1,116 +1,216 @@
-"""CronJobs of Kubernetes: manifests, and what `kubectl get cronjobs -o yaml` prints.
+"""Kubernetes CronJobs, from manifests or from `kubectl get cronjobs -o yaml`.
 
-There is no container here: the command of one runs on a worker, which has to have its programs.
+A CronJob becomes a schedule of the task `kubernetes`, which runs its pod template as a Job. With
+`on_worker`, or if it names no image, its command runs directly on a worker instead.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
-from .documents import Document
-from .go_cron import timing
+from .documents import Document, line_of
+from .go_cron import field_count, timing
+from .kubernetes_pods import payload_of
 from .kubernetes_values import Values, expanded, text_of
-from .planned import SWITCHED_OFF, WEEK_SECONDS, CannotCarry, Entry, Planned, Refused
+from .planned import SWITCHED_OFF, UNANCHORED, WEEK_SECONDS, CannotCarry, Entry, Planned, Refused
 
-LISTS = ("List", "CronJobList")
 OVERLAPS = {"Allow": "allow_all", "Forbid": "skip", "Replace": "terminate_other"}
-# What the controller does with failed pods.
+# The backoff of the Job controller after a failed pod.
 RETRY = {"strategy": "exponential", "base_seconds": 10.0, "max_seconds": 360.0, "jitter": False}
 RETRIES, RETRIES_MAX = 6, 100
-EVERYWHERE = ("kubernetes.io/os", "kubernetes.io/arch")  # labels of nodes that tell no worker
+UNSUPPORTED = ("podFailurePolicy", "successPolicy", "backoffLimitPerIndex", "managedBy")
+EVERYWHERE = ("kubernetes.io/os", "kubernetes.io/arch")  # node labels that select no worker
 _AMOUNT = re.compile(r"([\d.]+(?:e\d+)?)(m|[kMGTP]i?)?")
 _UNITS = {"": 1.0, "m": 1e-3, **{unit: 1000.0**n for n, unit in enumerate("kMGTP", 1)}}
 _BINARY = {f"{unit}i": 1024.0**n for n, unit in enumerate("KMGTP", 1)}
 
 
 def is_kubernetes(documents: Iterable[Document]) -> bool:
-    return any(isinstance(each.value, dict) and "apiVersion" in each.value for each in documents)
+    return any("apiVersion" in each or each.get("kind") == "CronJob" for each in _tops(documents))
 
 
-def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
-    """The CronJobs among them. `timezone`: of the controller, for those without one."""
+def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = False) -> list[Entry]:
+    """The CronJobs among the documents. `timezone` is that of the controller manager, which applies
+    to a CronJob without `timeZone`."""
+    objects = [found for each in _tops(documents) for found in _flattened(each, line_of(each))]
+    scheduled = [(line, value) for line, value in objects if _has_schedule(value)]
+    values = Values(value for _, value in objects if isinstance(value.get("metadata"), dict))
+    is_mixed = len({_namespace(value) for _, value in scheduled}) > 1
     entries: list[Entry] = []
-    found = list(_single(documents))
-    values = Values(value for _, value in found)
-    for line, value in found:
-        if value.get("kind") == "CronJob":
-            name = _name(value)
-            try:
-                entries.append(_planned(line, name, value, timezone, values))
-            except CannotCarry as error:
-                entries.append(Refused(line=line, text=_shown(value), name=name, why=str(error)))
-            except (AttributeError, KeyError, TypeError, ValueError) as error:
-                why = (
-                    f"this is no whole CronJob ({type(error).__name__}: {error}): see what "
-                    "`kubectl apply --dry-run=server` says of it"
-                )
-                entries.append(Refused(line=line, text=_shown(value), name=name, why=why))
+    for line, value in scheduled:
+        text, name, told = _shown(value), _name(value), list[str]()
+        try:
+            body = _body(value, timezone, told)
+            pod = value["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+            if on_worker or not pod["containers"][0].get("image"):
+                body |= _as_command(pod, _namespace(value), values, told)
+            else:
+                body |= _as_pod(value, body["timeout_seconds"], is_mixed, told)
+            entries.append(Planned(line=line, text=text, name=name, body=body, told=told))
+        except CannotCarry as error:
+            entries.append(Refused(line=line, text=text, name=name, why=str(error)))
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            why = (
+                f"this is not a complete CronJob ({type(error).__name__}: {error}): check it with "
+                "`kubectl apply --dry-run=server`"
+            )
+            entries.append(Refused(line=line, text=text, name=name, why=why))
     return entries
 
 
-def _single(documents: Iterable[Document]) -> Iterator[tuple[int, dict[str, Any]]]:
-    for line, value in documents:
-        if isinstance(value, dict) and value.get("kind") in LISTS:
-            for item in value.get("items") or ():
-                yield from _single([Document(line, item)])
-        elif isinstance(value, dict):
-            yield line, value
+def _tops(documents: Iterable[Document]) -> Iterator[dict[str, Any]]:
+    """The top-level objects. A document may also be an array of them, as `jq .items` prints."""
+    for _, value in documents:
+        for each in value if isinstance(value, list) else [value]:
+            if isinstance(each, dict):
+                yield each
+
+
+def _flattened(value: dict[str, Any], line: int) -> Iterator[tuple[int, dict[str, Any]]]:
+    """An object, or the items of a list. The API omits `kind` in the items of a `CronJobList`."""
+    kind = str(value.get("kind") or "List")
+    if not kind.endswith("List") or not isinstance(value.get("items"), list):
+        yield line, value
+        return
+    for item in value["items"]:
+        if isinstance(item, dict):
+            yield from _flattened({"kind": kind.removesuffix("List"), **item}, line_of(item))
+
+
+def _has_schedule(value: Mapping[str, Any]) -> bool:
+    """Custom resources with a schedule count too, so that they are refused and not overlooked."""
+    spec = value.get("spec")
+    names = spec.keys() if isinstance(spec, dict) else set()
+    return value.get("kind") == "CronJob" or (
+        "cron" in str(value.get("kind")).lower() and not names.isdisjoint(("schedule", "schedules"))
+    )
+
+
+def _metadata(value: Mapping[str, Any], field: str) -> str:
+    metadata = value.get("metadata")
+    return str(metadata.get(field) or "") if isinstance(metadata, dict) else ""
 
 
 def _name(value: Mapping[str, Any]) -> str:
-    name, namespace = str((value.get("metadata") or {}).get("name") or ""), _namespace(value)
+    name, namespace = _metadata(value, "name"), _namespace(value)
     return name if namespace == "default" else f"{namespace}:{name}"
 
 
 def _namespace(value: Mapping[str, Any]) -> str:
-    return str((value.get("metadata") or {}).get("namespace") or "default")
+    return _metadata(value, "namespace") or "default"
 
 
 def _shown(value: Mapping[str, Any]) -> str:
     spec = value.get("spec")
     when = spec.get("schedule") if isinstance(spec, dict) else None
-    return f"CronJob {_name(value)}: {when}"
+    return f"{value['kind']} {_name(value)}: {when}"
 
 
-def _planned(
-    line: int, name: str, value: Mapping[str, Any], timezone: str, values: Values
-) -> Planned:
-    if not name:
-        raise CannotCarry("it has no name: write `metadata: {name: ...}`")
-    spec, told = value["spec"], list[str]()
+def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
+    """The timing and policies of the schedule, without the task."""
+    if value["kind"] != "CronJob":
+        raise CannotCarry(
+            f"the kind is {value['kind']!r}, and only CronJobs are imported: create its schedule "
+            "with `quorate schedules apply`"
+        )
+    if not _metadata(value, "name"):
+        raise CannotCarry("the CronJob has no name: add `metadata: {name: ...}`")
+    spec = value["spec"]
     job = spec["jobTemplate"]["spec"]
-    pod = job["template"]["spec"]
-    seconds = job.get("activeDeadlineSeconds") or pod.get("activeDeadlineSeconds")
-    deadline = spec.get("startingDeadlineSeconds")
+    _check_job(job)
+    policy = spec.get("concurrencyPolicy") or "Allow"
+    if policy not in OVERLAPS:
+        raise CannotCarry(f"concurrencyPolicy {policy!r} is invalid: use {', '.join(OVERLAPS)}")
+    retries = RETRIES if job.get("backoffLimit") is None else job["backoffLimit"]
+    total = job.get("activeDeadlineSeconds")
+    limits = (total, job["template"]["spec"].get("activeDeadlineSeconds"))
     body: dict[str, Any] = {
-        "name": "command", **timing(str(spec["schedule"]), spec.get("timeZone") or timezone),
-        "overlap": OVERLAPS[spec.get("concurrencyPolicy") or "Allow"], "catchup": "one",
-        "max_retries": min(job.get("backoffLimit", RETRIES), RETRIES_MAX), "retry": RETRY,
-        "timeout_seconds": float(seconds or WEEK_SECONDS),
+        **_timing(value, timezone, told), "overlap": OVERLAPS[policy], "catchup": "one",
+        "max_retries": min(retries, RETRIES_MAX), "retry": RETRY,
+        "timeout_seconds": float(min(filter(None, limits), default=WEEK_SECONDS)),
     }  # fmt: skip
+    if not isinstance(spec.get("suspend") or False, bool):
+        raise CannotCarry(f"suspend is {spec['suspend']!r}: write true or false without quotes")
     if spec.get("suspend"):
         body |= SWITCHED_OFF
-    if seconds:
-        body["total_timeout_seconds"] = float(seconds)
-    if deadline:
+    if total:
+        body["total_timeout_seconds"] = float(total)
+    if deadline := spec.get("startingDeadlineSeconds"):
         body["catchup_window_seconds"] = float(deadline)
-    if (job.get("completions") or 1) > 1 or (job.get("parallelism") or 1) > 1:
-        raise CannotCarry("it runs several pods each time: make a workflow of it")
-    body["payload"], more = _payload(pod, _namespace(value), values)
-    told += more
-    if selector := pod.get("nodeSelector"):
-        labels = {name: str(value) for name, value in selector.items() if name not in EVERYWHERE}
-        body |= {"requires": labels} if labels else {}
-        told += [f"waits for a worker with {_flags('--label', labels)}"] if labels else []
-    resources = _resources(_container(pod))
-    if resources:
-        body["resources"] = resources
-        told.append(f"waits for a worker that has {_flags('--resource', resources)} free")
+    if policy == "Forbid":
+        told.append(
+            "a run that is due while another is active is skipped; Kubernetes may start it late, "
+            "when the active run ends (--overlap buffer_one does that)"
+        )
+    if retries > RETRIES_MAX:
+        told.append(f"backoffLimit {retries} is reduced to {RETRIES_MAX} retries")
     if "successfulJobsHistoryLimit" in spec or "failedJobsHistoryLimit" in spec:
-        told.append("finished runs are kept for 30 days, whatever the history limits say")
-    return Planned(line=line, text=_shown(value), name=name, body=body, told=told)
+        told.append("the history limits are ignored: finished runs are kept for 30 days")
+    return body
+
+
+def _check_job(job: Mapping[str, Any]) -> None:
+    for name in ("completions", "parallelism"):
+        if job.get(name) not in (None, 1):
+            raise CannotCarry(
+                f"{name} is {job[name]}, but a job is exactly one pod: use a workflow for several"
+            )
+    if job.get("completionMode") == "Indexed":
+        raise CannotCarry("an Indexed Job has no equivalent: remove completionMode")
+    for name in UNSUPPORTED:
+        if job.get(name):
+            raise CannotCarry(
+                f"{name} has no equivalent, as Quorate retries jobs itself: remove it"
+            )
+
+
+def _timing(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
+    spec = value["spec"]
+    text = str(spec["schedule"])
+    if (count := field_count(text)) not in (0, 5):
+        raise CannotCarry(f"the schedule has {count} fields, but Kubernetes requires five")
+    last = (value.get("status") or {}).get("lastScheduleTime")
+    since = last or _metadata(value, "creationTimestamp")
+    fired_at = datetime.fromisoformat(since) if since else None
+    found = timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
+    if "every_seconds" in found and fired_at is None:
+        told.append(UNANCHORED)
+    return found
+
+
+def _as_pod(
+    value: Mapping[str, Any], seconds: float, is_mixed: bool, told: list[str]
+) -> dict[str, Any]:
+    """A worker submits Jobs to one namespace, so a label routes the job to the right worker.
+    `is_mixed`: the file has CronJobs of several namespaces."""
+    namespace = _metadata(value, "namespace")
+    payload = payload_of(value["spec"]["jobTemplate"], namespace, seconds, told)
+    body: dict[str, Any] = {"name": "kubernetes", "payload": payload}
+    flags = f"--kubernetes {namespace or 'NAMESPACE'}"
+    if namespace and (is_mixed or namespace != "default"):
+        body["requires"] = {"namespace": namespace}
+        flags += f" --label namespace={namespace}"
+    told.append(f"runs as a Kubernetes Job, and needs `quorate worker {flags}`")
+    return body
+
+
+def _as_command(
+    pod: Mapping[str, Any], namespace: str, values: Values, told: list[str]
+) -> dict[str, Any]:
+    payload, notes = _payload(pod, namespace, values)
+    told += notes
+    body: dict[str, Any] = {"name": "command", "payload": payload}
+    selector = pod.get("nodeSelector") or {}
+    if labels := {name: str(value) for name, value in selector.items() if name not in EVERYWHERE}:
+        body["requires"] = labels
+        told.append(f"needs a worker with {_flags('--label', labels)}")
+    if resources := _resources(_container(pod)):
+        body["resources"] = resources
+        told.append(f"needs a worker that has {_flags('--resource', resources)} free")
+    return body
 
 
 def _flags(flag: str, values: Mapping[str, Any]) -> str:
@@ -125,8 +225,8 @@ def _container(pod: Mapping[str, Any]) -> Mapping[str, Any]:
     if pod.get("initContainers") or len(containers) != 1:
         names = [each.get("name") for each in [*(pod.get("initContainers") or ()), *containers]]
         raise CannotCarry(
-            f"it has {len(names)} containers ({', '.join(map(str, names))}) and a command has one "
-            "place: write them into one command, or make steps of a workflow of them"
+            f"the pod has {len(names)} containers ({', '.join(map(str, names))}), but a worker "
+            "runs one command: combine them, or make a workflow with one step per container"
         )
     return containers[0]
 
@@ -135,15 +235,15 @@ def _payload(
     pod: Mapping[str, Any], namespace: str, values: Values
 ) -> tuple[dict[str, Any], list[str]]:
     container = _container(pod)
-    image = container.get("image")
+    image = container.get("image") or "its image"
     if not container.get("command"):
         raise CannotCarry(
-            f"it runs what the image {image} starts by itself, which is not written here: add its "
+            f"the container runs the entrypoint of {image}, which is not in this file: add it as "
             "`command` (`docker inspect -f '{{.Config.Entrypoint}} {{.Config.Cmd}}' IMAGE`)"
         )
     told = [
-        f"runs on the worker itself, not in {image}: start one in that image, or where its "
-        "programs are, and send the job there with --queue"
+        f"runs directly on a worker, not in {image}: start a worker in that image or where its "
+        "programs are installed, and route the job there with --queue"
     ]
     env = values.environment(container, namespace, told)
     words = [*container["command"], *(container.get("args") or ())]
@@ -152,7 +252,7 @@ def _payload(
         payload["env"] = env
     security = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
     if (user := security.get("runAsUser")) is not None:
-        told.append(f"runs as the user of the worker, not as {user}: start one as that user")
+        told.append(f"runs as the user of the worker, not as {user}: start a worker as that user")
     if container.get("workingDir"):
         payload["cwd"] = container["workingDir"]
     if mounts := [str(each.get("mountPath")) for each in container.get("volumeMounts") or ()]:
@@ -161,12 +261,12 @@ def _payload(
 
 
 def _resources(container: Mapping[str, Any]) -> dict[str, float]:
-    """What it requests, in the units that workers are told: cores, megabytes, and devices such as
-    `nvidia.com/gpu` by their last word. Of these a limit is a request, too."""
-    said = container.get("resources") or {}
-    limits = {name: each for name, each in (said.get("limits") or {}).items() if "/" in name}
+    """The container's requests in the units of workers: cores, megabytes, and devices such as
+    `nvidia.com/gpu` by their last word. For devices, a limit also counts as a request."""
+    declared = container.get("resources") or {}
+    limits = {name: each for name, each in (declared.get("limits") or {}).items() if "/" in name}
     found = {}
-    for name, amount in {**limits, **(said.get("requests") or {})}.items():
+    for name, amount in {**limits, **(declared.get("requests") or {})}.items():
         if name in ("cpu", "memory") or "/" in name:
             value = _amount(str(amount)) / (1e6 if name == "memory" else 1)
             ours = "memory_mb" if name == "memory" else name.rpartition("/")[2]
@@ -177,5 +277,5 @@ def _resources(container: Mapping[str, Any]) -> dict[str, float]:
 def _amount(text: str) -> float:
     found = _AMOUNT.fullmatch(text)
     if found is None:
-        raise CannotCarry(f"{text!r} is no amount: write 500m, 2 or 256Mi")
+        raise CannotCarry(f"{text!r} is not a valid quantity: write 500m, 2 or 256Mi")
     return float(found[1]) * (_UNITS | _BINARY)[found[2] or ""]

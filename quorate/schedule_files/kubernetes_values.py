@@ -1,5 +1,7 @@
-"""The environment of a container: its own values, those of ConfigMaps in the same file, and secrets
-by reference. What a Secret holds is never read.
+"""The environment of a container whose command runs directly on a worker.
+
+Values come from the container and from ConfigMaps in the same file. Secrets become references to
+Quorate's secrets; the values of a Kubernetes Secret are never read.
 """
 
 from __future__ import annotations
@@ -10,13 +12,13 @@ from typing import Any
 
 from .planned import CannotCarry
 
-_VARIABLE = re.compile(r"\$(\$\(|\(([A-Za-z_.-][\w.-]*)\))")
+_VARIABLE = re.compile(r"\$(\$|\(([^)]*)\))")
 _SECRET = "secret://"
 Object = tuple[str, str, str]  # kind, namespace, name
 
 
 class Values:
-    """Of all ConfigMaps and Secrets that came along."""
+    """The ConfigMaps and Secrets of one file."""
 
     def __init__(self, values: Iterable[Mapping[str, Any]]) -> None:
         self._by_object: dict[Object, dict[str, str]] = {}
@@ -35,7 +37,7 @@ class Values:
     def environment(
         self, container: Mapping[str, Any], namespace: str, told: list[str]
     ) -> dict[str, str]:
-        """`told` gets the secrets that have to be there. Raises CannotCarry."""
+        """Appends a note to `told` for each secret that must exist. Raises CannotCarry."""
         env: dict[str, str] = {}
         for each in container.get("envFrom") or ():
             prefix = each.get("prefix") or ""
@@ -49,7 +51,8 @@ class Values:
         for each in container.get("env") or ():
             source = each.get("valueFrom")
             if not source:
-                env[each["name"]] = expanded(text_of(each.get("value") or ""), env)
+                value = each.get("value")
+                env[each["name"]] = expanded("" if value is None else text_of(value), env)
             elif (found_value := self._referred(each["name"], source, namespace, told)) is not None:
                 env[each["name"]] = found_value
         return env
@@ -63,16 +66,16 @@ class Values:
             found = self._object("ConfigMap", namespace, reference)
             if reference["key"] in found or reference.get("optional"):
                 return found.get(reference["key"])
-            raise CannotCarry(f"the ConfigMap {reference['name']} has no {reference['key']}")
+            raise CannotCarry(f"the ConfigMap {reference['name']} has no key {reference['key']}")
         kind = next(iter(source), "valueFrom")
-        raise CannotCarry(f"{name} comes from {kind}, which is not here: write its `value`")
+        raise CannotCarry(f"{name} comes from a {kind}, which needs a pod: give it a `value`")
 
     def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
         found = self._by_object.get((kind, namespace, reference["name"]))
         if found is None and not reference.get("optional"):
             raise CannotCarry(
-                f"it takes values of the {kind} {reference['name']}, which is not in this file: "
-                f"add it, as `kubectl get cronjobs,{kind.lower()}s -o yaml` does"
+                f"it uses the {kind} {reference['name']}, which is not in this file: "
+                f"export it too, with `kubectl get cronjobs,{kind.lower()}s -o yaml`"
             )
         return found or {}
 
@@ -91,21 +94,21 @@ def _value(kind: str, name: str, key: str, text: str, told: list[str]) -> str:
 
 def text_of(value: Any) -> str:
     if not isinstance(value, str):
-        raise CannotCarry(f"{value!r} is no text: write it in quotes")
+        raise CannotCarry(f"{value!r} is not a string: put it in quotes")
     return value
 
 
 def expanded(text: str, env: Mapping[str, str]) -> str:
-    """`$(NAME)` as the kubelet does it: what is not known stays, and `$$(` is `$(`."""
+    """Expands `$(NAME)` as the kubelet does. An unknown name is kept, and `$$` becomes `$`."""
 
     def put(found: re.Match[str]) -> str:
-        if found[1] == "$(":
-            return "$("
+        if found[1] == "$":
+            return "$"
         value = env.get(found[2], found[0])
         if _SECRET in value and re.match(r"[\w-]", text[found.end() :]):
             raise CannotCarry(
-                f"{found[0]} is a secret, whose name would not end there: let a shell put it in, "
-                f"as ${{{found[2]}}}"
+                f"{found[0]} is a secret, and the text after it would become part of the secret's "
+                f"name: let a shell expand it, as ${{{found[2]}}}"
             )
         return value
 

@@ -1,8 +1,8 @@
-"""Which stored schedule belongs to which entry of a file that is read again.
+"""Matches the entries of a file that is imported again with the schedules stored from it.
 
-A line of a crontab has no name. It is found by what it says: first by all of it, then by what it
-runs, by its comment, and by its time if the command is much the same. Where that leaves a choice,
-the line is a new schedule and the old one is paused: both never run.
+A crontab line has no name, so it is matched by content: first by the whole line, then by its
+command, by its comment, and by its time if the command is similar. If that is ambiguous, the line
+becomes a new schedule and the old one is paused, so that the two never both run.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from ..wire.schedules import ScheduleView
 
 SOURCE = "imported-from:"
-LEFT = "it left"  # begins the note of a schedule that an import has paused
-ALIKE = 0.6  # the part of two command lines that has to be the same
+LEFT = "it left"  # starts the stored note of a schedule that an import has paused
+ALIKE = 0.6  # the similarity at which two commands count as the same
 ALIKE_CHARACTERS_MAX = 1_000
 NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
 
@@ -33,8 +33,8 @@ Key = Callable[[Mapping[str, Any]], Any]
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """What an import does with one schedule. `before`: what is stored under that id. `changes`:
-    what its source says differently since the last import."""
+    """What an import does with one schedule. `before` is the stored schedule with this id, and
+    `changes` are the fields that have changed in the source since the last import."""
 
     does: Literal["create", "change", "keep", "pause"]
     id: str
@@ -45,15 +45,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def resumes(self) -> bool:
-        """Whether an import has paused it, and the source lets it run again."""
+        """Whether an import paused the schedule, and the source has now enabled it again."""
         if self.does == "pause" or self.before is None or self.body.get("paused"):
             return False
         return self.before.paused and (self.before.note or "").startswith((LEFT, OFF))
 
     @property
     def runs_on(self) -> bool:
-        """Whether its source has switched it off since the last import: whoever has moved here does
-        so, lest it runs in both places."""
+        """Whether the source has disabled the entry since the last import. That is the usual last
+        step of a migration, so the schedule keeps running."""
         is_off = self.does == "change" and bool(self.changes.get("paused"))
         return is_off and self.before is not None and not self.before.paused
 
@@ -63,12 +63,12 @@ def has_left(view: ScheduleView) -> bool:
 
 
 def is_gone(step: Step) -> bool:
-    """Whether an earlier import has told of it already."""
+    """Whether an earlier import has already reported that the entry was removed."""
     return step.does == "pause" and step.before is not None and has_left(step.before)
 
 
 def source_tag(source: str) -> str:
-    """Of all schedules that come from there."""
+    """The tag of every schedule that was imported from this source."""
     tag = SOURCE + " ".join(source.split())
     if len(tag) <= LABEL_CHARACTERS_MAX:
         return tag
@@ -82,8 +82,8 @@ def steps(
     stored: Sequence[ScheduleView],
     unread: Iterable[str] = (),
 ) -> list[Step]:
-    """For all that stands in `source`; `stored` are all schedules there are. `unread`: the names of
-    what stands there, too, but cannot be carried over: it has not left."""
+    """The steps for one source. `stored` are all existing schedules. `unread` are the names of
+    refused entries, which are still in the source and must not be treated as removed."""
     tag = source_tag(source)
     own = [view for view in stored if tag in view.tags]
     contents = [content(each) for each in planned]
@@ -115,8 +115,8 @@ def steps(
 def elsewhere(
     planned: Sequence[Planned], source: str, stored: Iterable[ScheduleView]
 ) -> list[tuple[str, str]]:
-    """Schedules that seem to be of the same file under another name, with that: read from here as
-    well, it would run twice."""
+    """Schedules that seem to come from the same file under another source name, each with that
+    name. Importing the file again would run them twice."""
     tag, contents = source_tag(source), [content(each) for each in planned]
     places = {_where(each.body) for each in planned}
     lines = {(_where(each.body), _line(each.body)) for each in planned if not each.name}
@@ -129,7 +129,7 @@ def elsewhere(
         if (_where(body), _line(body)) in lines or not set(contents).isdisjoint(view.tags):
             equal.append(view)
         elif _path(other) == _path(tag) != "" and _where(body) in places:
-            moved.append(view)  # a container or a runner of a CI has a new name each time
+            moved.append(view)  # A container or CI runner has a new host name each time.
     found = [*equal, *_matched(planned, contents, moved).values()]
     return [
         (view.schedule_id, other.removeprefix(SOURCE))
@@ -140,18 +140,18 @@ def elsewhere(
 
 
 def _path(tag: str) -> str:
-    """Of a file, without its machine; empty for what has a name of its own."""
+    """The file path in a source tag, without the host. Empty for a source named by --source."""
     _, _, path = tag.removeprefix(SOURCE).partition(":")
     return path if path.startswith("/") and not path.startswith("//") else ""
 
 
 def _where(body: Mapping[str, Any]) -> str:
-    """Which workers take it."""
+    """A hash of the queue and labels that select the workers."""
     return short_hash([body.get("queue") or "default", body.get("requires") or {}])
 
 
 def _changes(before: ScheduleView, now: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """With the tags that people have given it."""
+    """The changed fields. Tags that were added by hand are kept."""
     old = next((tag for tag in before.tags if tag.startswith(CONTENT)), "")
     given = [tag for tag in before.tags if not tag.startswith((ABOUT, SOURCE, CONTENT))]
     tags = list(dict.fromkeys([*given, *body["tags"]]))
@@ -159,17 +159,17 @@ def _changes(before: ScheduleView, now: str, body: Mapping[str, Any]) -> dict[st
 
 
 def _is_stray(view: ScheduleView) -> bool:
-    """It runs, and does not say where it comes from, perhaps since somebody gave it other tags."""
+    """Whether an active schedule has no source tag, perhaps because its tags were replaced."""
     return not view.paused and not any(tag.startswith(SOURCE) for tag in view.tags)
 
 
 def _matched(
     planned: Sequence[Planned], contents: Sequence[str], own: Sequence[ScheduleView]
 ) -> dict[int, ScheduleView]:
-    """The stored schedule of each place among `planned` that has one."""
+    """The matching stored schedule for each index of `planned` that has one."""
     found: dict[int, ScheduleView] = {}
     pools = [v for v in own if not has_left(v)], [v for v in own if has_left(v)]
-    for pool in pools:  # what runs goes before what an earlier import has paused
+    for pool in pools:  # Active schedules are matched before those that an import has paused.
         _match_equal(contents, found, pool)
     for pool in pools:
         _match_names(planned, contents, found, pool)
@@ -188,7 +188,7 @@ def _left(found: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]) -> li
 def _match_equal(
     contents: Sequence[str], found: dict[int, ScheduleView], pool: Sequence[ScheduleView]
 ) -> None:
-    """Equal lines stand for as many schedules, in any order."""
+    """Identical lines match the same number of schedules, in any order."""
     by_tag: dict[str, list[ScheduleView]] = {}
     for view in pool:
         for tag in view.tags:
@@ -225,8 +225,8 @@ def _match_lines(
     *,
     may_repeat: bool = False,
 ) -> None:
-    """Where just one line and one schedule have the same key, they are the same. `may_repeat`: any
-    of several will do."""
+    """Matches a line with a schedule if only these two have the same key. `may_repeat`: several
+    with the same key are matched in order."""
     lines: dict[Any, list[int]] = {}
     for at, each in enumerate(planned):
         if at not in found and not each.name:
@@ -255,12 +255,12 @@ _COMPARED = (
 
 
 def _line(body: Mapping[str, Any]) -> Any:
-    """As it stands in a crontab: variables above it may have changed."""
+    """The time and command of a crontab line, without the variables above it."""
     return (_when(body), _command(body)) if body.get("name") == "command" else None
 
 
 def _job(body: Mapping[str, Any]) -> Any:
-    """All that a line of a crontab does, and where."""
+    """The time, payload and workers of a crontab line."""
     if body.get("name") != "command":
         return None
     return short_hash([_when(body), body.get("payload"), _where(body)])
@@ -284,7 +284,7 @@ def _are_alike(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 
 
 def _command(body: Mapping[str, Any]) -> str:
-    """Without the shell and the step into a folder, which many have."""
+    """The command without the shell and the leading `cd`, which most lines share."""
     payload = body.get("payload")
     command = payload.get("command") if isinstance(payload, Mapping) else None
     text = command[-1] if isinstance(command, (list, tuple)) and command else command
@@ -292,13 +292,13 @@ def _command(body: Mapping[str, Any]) -> str:
 
 
 def _new_id(each: Planned, source: str, taken: set[str]) -> str:
-    """Its name, where it has one that is free; else what people recognise, and a hash. Before a dot
-    would stand a tenant."""
+    """The entry's name if that is a free id, and otherwise a readable prefix and a hash. A name
+    with a dot is not used, because the part before the dot would be read as a tenant."""
     is_good = "." not in each.name and re.match(SCHEDULE_ID, each.name)
     if is_good and each.name not in taken:
         return each.name
-    said = each.name or (_about(each.body) or "").removeprefix(ABOUT) or _program(each.body)
-    plain = normalize("NFKD", said).encode("ascii", "ignore").decode().lower()
+    label = each.name or (_about(each.body) or "").removeprefix(ABOUT) or _program(each.body)
+    plain = normalize("NFKD", label).encode("ascii", "ignore").decode().lower()
     words = re.sub(r"[^a-z0-9]+", "-", plain)[:NAME_CHARACTERS_MAX].strip("-") or "line"
     for number in range(len(taken) + 1):
         schedule_id = f"{words}-{short_hash([source, each.name, each.body, number])[:6]}"

@@ -1,6 +1,6 @@
-"""A pickle as plain data. Loading one runs whatever its writer wants; this only reads it.
+"""Reads a pickle as plain data. Loading a pickle would execute code; this module never does.
 
-What the pickle would call becomes a `Made`: the name, the arguments and the state that it says.
+Each call in the pickle becomes a `Made`, which records the callable's name, arguments and state.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class Named:
 
 
 class Made:
-    """What calling `kind` with `args` would have made. `state`: what was set on it."""
+    """The object that calling `kind` with `args` would create. `state` is its pickled state."""
 
     def __init__(self, kind: Any, args: tuple[Any, ...]) -> None:
         self.kind = kind.name if isinstance(kind, Named) else ""
@@ -48,13 +48,13 @@ _TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
 
 
 def read(raw: bytes) -> Any:
-    """Raises ValueError for what is no whole pickle, or has parts that no scheduler writes."""
+    """Raises ValueError if the pickle is incomplete, or has opcodes that no scheduler writes."""
     if len(raw) > BYTES_MAX:
         raise ValueError(f"the pickle has more than {BYTES_MAX >> 20} MiB")
     try:
         return _Reader().value(raw)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        raise ValueError(f"this is no pickle of a scheduler: {error!r}") from None
+        raise ValueError(f"this is not a scheduler's pickle: {error!r}") from None
 
 
 class _Reader:
@@ -77,7 +77,7 @@ class _Reader:
                 self._stack.append(tuple(self._last(_TUPLES[name])))
             elif name not in ("PROTO", "FRAME"):
                 getattr(self, f"_{name.lower()}")(argument)
-        raise ValueError("the pickle has no end")
+        raise ValueError("the pickle is truncated")
 
     def _last(self, count: int) -> list[Any]:
         found = self._stack[-count:]
@@ -142,7 +142,7 @@ class _Reader:
 
     def _set(self, found: list[Any]) -> None:
         into = self._stack[-1]
-        if isinstance(into, dict):  # a mapping of another class keeps its items to itself
+        if isinstance(into, dict):  # The items of other mapping classes are ignored.
             into.update(zip(found[::2], found[1::2], strict=True))
 
     def _global(self, name: str) -> None:
@@ -154,7 +154,7 @@ class _Reader:
 
     def _reduce(self, _: Any) -> None:
         made = Made(*self._last(2))
-        is_bytes = made.kind == "_codecs.encode"  # how old protocols write them
+        is_bytes = made.kind == "_codecs.encode"  # Old protocols write bytes in this way.
         self._stack.append(made.args[0].encode("latin-1") if is_bytes else made)
 
     _newobj = _reduce

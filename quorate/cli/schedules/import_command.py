@@ -1,4 +1,4 @@
-"""`quorate schedules import`: its flags. What it does is in `importing`, which is loaded late."""
+"""The flags of `quorate schedules import`. The work is in `importing`, which is loaded lazily."""
 
 from __future__ import annotations
 
@@ -10,35 +10,50 @@ from . import flags
 
 def add(verbs: Commands) -> None:
     """Declares the verb."""
-    parser = leaf(verbs, "import", run_import, "make schedules of a crontab or another scheduler's")
+    parser = leaf(verbs, "import", run_import, "import schedules from cron or another scheduler")
     parser.add_argument(
         "files",
         nargs="+",
         metavar="FILE",
-        help="file, folder, - for stdin, address of a database, or module:name",
+        help="a file, a directory, - for stdin, a database URL, or module:name",
     )
     scope = "import"
-    option(parser, "--dry-run", scope=scope, action="store_true", help="only show what would be")
-    option(parser, "--timezone", scope=scope, help="of times without one (that of this machine)")
+    option(
+        parser,
+        "--dry-run",
+        scope=scope,
+        action="store_true",
+        help="show the plan and change nothing",
+    )
+    option(
+        parser,
+        "--timezone",
+        scope=scope,
+        help="for entries without one (default: UTC; crontabs: local)",
+    )
     option(
         parser, "--source", scope=scope,
-        help="name of what is read, by which the next import knows it (machine and path)",
+        help="name by which the next import recognizes this source (default: host and path)",
     )  # fmt: skip
     option(parser, "--prune", scope=scope, action="store_true",
-           help="delete what has left the source, instead of pausing it")  # fmt: skip
+           help="delete schedules whose entry is gone, instead of pausing them")  # fmt: skip
     option(parser, "--replace", scope=scope, action="store_true",
-           help="go on if nothing that was imported before is left in the source")  # fmt: skip
+           help="continue even if no previously imported entry is left in the source")  # fmt: skip
     option(parser, "--skip-invalid", scope=scope, action="store_true",
-           help="import the others, if some cannot be; the exit code is 1")  # fmt: skip
+           help="import the valid entries even if others are refused; exits with 1")  # fmt: skip
     option(parser, "--user-column", scope=scope, choices=("yes", "no"),
            help="whether a crontab names a user before each command")  # fmt: skip
     option(parser, "--any-user", scope=scope, action="store_true",
-           help="do not wait for a worker of that user")  # fmt: skip
+           help="let any worker run a crontab line, regardless of its user")  # fmt: skip
+    option(
+        parser, "--run-on", scope=scope, choices=("kubernetes", "worker"),
+        help="run a CronJob as a Kubernetes Job (default), or its command directly on a worker",
+    )  # fmt: skip
     option(
         parser, "--notify", scope=scope,
-        help="channel that hears of failures, where the source mails (MAILTO)",
+        help="alert channel for failures of entries whose source sends mail (MAILTO)",
     )  # fmt: skip
-    option(parser, "--encoding", scope=scope, help="of text that is no Unicode: windows-1252")
+    option(parser, "--encoding", scope=scope, help="encoding if not Unicode, e.g. windows-1252")
     for flag, more in flags.OVERRIDES[1:]:  # all but the payload
         option(parser, flag, scope=scope, **more)
 
@@ -51,5 +66,5 @@ def run_import(args: Namespace) -> int:
     found = sources(args)
     options = flags.fields(args)
     if "timezone" in options:
-        del options["timezone"]  # counts only where an entry has none
+        del options["timezone"]  # It applies only to entries without a time zone.
     return with_client(args, lambda client: import_all(client, args, found, options))

@@ -1,5 +1,5 @@
-"""What `quorate schedules import` is given, as sources: files, folders, standard input, databases,
-objects in programs.
+"""Reads the arguments of `quorate schedules import` as sources: files, directories, standard input,
+databases, and objects in Python programs.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from ..options import UsageError
 from . import import_formats as formats
 from .import_formats import STANDARD_INPUT, Read
 
-# With a dot a file of cron.d is a backup, or one that a package has put aside.
+# Cron ignores files in cron.d with a dot in their name, such as backups and *.dpkg-old.
 _READ_BY_CRON = re.compile(r"[\w-]+|[\w.-]+\.(ya?ml|json)", re.ASCII)
 _PROGRAM = re.compile(r"[^\W\d][\w.]*:\w*")
 
 
 class Part(NamedTuple):
-    """A file, or what a program gave, with the schedules in it."""
+    """One file, database or program, with its entries."""
 
     place: str
     entries: Sequence[Entry]
 
 
 class Source(NamedTuple):
-    """What is imported as one: what has left it is known by its name. `told`: what was assumed."""
+    """The parts that are imported together under one name. `told` lists the assumptions made."""
 
     name: str
     parts: Sequence[Part]
@@ -40,7 +40,7 @@ class Source(NamedTuple):
 
 
 def sources(args: Namespace) -> list[Source]:
-    """Reads all that the command line names. Raises UsageError."""
+    """Reads every source on the command line. Raises UsageError."""
     try:
         zone(args.timezone or "UTC")
     except ValueError as error:
@@ -57,8 +57,8 @@ def _source(args: Namespace, place: str) -> Source:
     if place == "-":
         if args.source is None and not args.dry_run:
             raise UsageError(
-                "standard input has no name, by which the next import would know its schedules: "
-                "say whose it is, as --source web1"
+                "standard input has no name by which the next import could find its schedules: "
+                "give it one, for example --source web1"
             )
         read = _text(args, STANDARD_INPUT, sys.stdin.buffer.read())
         return _joined(STANDARD_INPUT, [(STANDARD_INPUT, read)])
@@ -73,7 +73,7 @@ def _source(args: Namespace, place: str) -> Source:
         if not path.is_dir():
             return _joined(name, [(place, _file(args, path))])
         files, left_out = _files_of(path)
-        told = [f"left out, as cron does: {', '.join(left_out)}"] if left_out else []
+        told = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
         return _joined(name, [(str(file), _file(args, file)) for file in files], told)
     except OSError as error:
         raise UsageError(f"cannot read {place}: {error.strerror or error}") from error
@@ -81,7 +81,9 @@ def _source(args: Namespace, place: str) -> Source:
 
 def _joined(name: str, found: Sequence[tuple[str, Read]], told: Sequence[str] = ()) -> Source:
     if not any(read.entries or read.may_be_empty for _, read in found):
-        raise UsageError(f"{name} has no schedules, which may be a mistake: nothing was changed")
+        raise UsageError(
+            f"{name} has no schedules, so nothing was changed: is it the right source?"
+        )
     parts = [Part(place, read.entries) for place, read in found]
     return Source(name, parts, [*dict.fromkeys(read.told for _, read in found), *told])
 
@@ -90,12 +92,12 @@ def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
     files = sorted(path for path in folder.iterdir() if path.is_file())
     found = [path for path in files if _READ_BY_CRON.fullmatch(path.name)]
     if not found:
-        raise UsageError(f"{folder} has no file that cron would read: name the files themselves")
+        raise UsageError(f"{folder} has no file that cron would read: name the files explicitly")
     return found, [path.name for path in files if path not in found and path.name != ".placeholder"]
 
 
 def _file(args: Namespace, path: Path) -> Read:
-    """Some kinds of databases add an ending to the name that a program gives them."""
+    """Some dbm implementations add a suffix to the file name, so the path may not exist."""
     raw = b"" if not path.exists() and formats.is_shelf(path) else path.read_bytes()
     return formats.of_file(args, path, raw) or _text(args, str(path), raw)
 
@@ -104,7 +106,7 @@ def _text(args: Namespace, place: str, raw: bytes) -> Read:
     try:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:
-        raise UsageError(f"{place}: {error}, or say --encoding windows-1252") from error
+        raise UsageError(f"{place}: {error}, or pass --encoding windows-1252") from error
     if not text.strip():
-        raise UsageError(f"{place} is empty, which may be a mistake: nothing was changed")
+        raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")
     return formats.of_text(args, place, text if "\n" in text else text.replace("\r", "\n"))

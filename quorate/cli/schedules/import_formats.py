@@ -1,4 +1,4 @@
-"""Which reader of `quorate/schedule_files` a source needs, told by what stands in it."""
+"""Detects the format of a source from its content, and calls its reader in `schedule_files`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import shutil
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -23,11 +24,14 @@ SQLITE = b"SQLite format 3\0"
 JOBS = "apscheduler_jobs"
 MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
 ZONEINFO = "zoneinfo/"
-_YAML = re.compile(r"^(apiVersion|kind|items)[ \t]*:", re.MULTILINE)
+_YAML = re.compile(r"""^[ -]*["']?(apiVersion|kind|items)["']?[ \t]*:""", re.MULTILINE)
+_SYSTEMD = re.compile(r"^\[(Unit|Timer|Service)\]\s*$", re.MULTILINE)
+# Where the crontabs of users are installed, also in a copy of the file system.
+_SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
 
 
 class Read(NamedTuple):
-    """`told`: what was assumed. `may_be_empty`: somebody has taken the last line out."""
+    """`told` says what was assumed. `may_be_empty`: a source without entries is not an error."""
 
     entries: Sequence[Entry]
     told: str
@@ -35,17 +39,26 @@ class Read(NamedTuple):
 
 
 def of_text(args: Namespace, place: str, text: str) -> Read:
-    """Raises UsageError for what no reader knows."""
+    """Raises UsageError for an unknown format."""
+    if text.lstrip().startswith(("```", "//")):
+        raise UsageError(f"{place} starts with a Markdown fence or a // comment: remove that line")
+    if (unit := _SYSTEMD.search(text)) and not _YAML.search(text):
+        line = text.count("\n", 0, unit.start()) + 1
+        raise UsageError(
+            f"{place}, line {line}: systemd units cannot be imported: create the schedule with "
+            "`quorate schedules apply`"
+        )
     if not documents.is_json(text) and not _YAML.search(text):
         return _crontab(args, place, text)
     zone = args.timezone or "UTC"
-    told = f"times without a zone are those of {zone} (--timezone)"
+    told = f"entries without a time zone use {zone} (--timezone)"
+    cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
     try:
         if not documents.is_json(text):
-            return Read(kubernetes.read(documents.yaml_documents(text), timezone=zone), told)
+            return Read(cronjobs(documents.yaml_documents(text)), told)
         found = documents.json_documents(text)
         if kubernetes.is_kubernetes(found):
-            return Read(kubernetes.read(found, timezone=zone), told)
+            return Read(cronjobs(found), told)
         if dkron.is_dkron(found):
             return Read(dkron.read(found, timezone=zone), told)
         value = found[0].value
@@ -57,8 +70,8 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
     except (KeyError, RecursionError, TypeError, ValueError) as error:
         raise UsageError(f"{place}: {error}") from error
     raise UsageError(
-        f"{place} is JSON, but neither CronJobs, jobs of Dkron or APScheduler, nor a fixture of "
-        "django-celery-beat; schedules of Quorate are for `quorate schedules apply --file`"
+        f"{place} is JSON, but not an export of Kubernetes, Dkron, APScheduler or "
+        "django-celery-beat. For Quorate's own schedules, use `quorate schedules apply --file`"
     )
 
 
@@ -66,7 +79,9 @@ def _crontab(args: Namespace, place: str, text: str) -> Read:
     zone, whence = (args.timezone, "--timezone") if args.timezone else machine_zone()
     users = _has_users(args, place, text)
     entries = crontab.read(text, timezone=zone, users=users, as_worker=bool(args.any_user))
-    return Read(entries, f"times are those of {zone} ({whence})", may_be_empty=True)
+    column = "a user before each command" if users else "no user column"
+    told = f"times are in {zone} ({whence}); {column} (--user-column)"
+    return Read(entries, told, may_be_empty=True)
 
 
 def _has_users(args: Namespace, place: str, text: str) -> bool:
@@ -76,7 +91,7 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
         path = Path(place).absolute()
         if str(path) == "/etc/crontab" or path.parent.name == "cron.d":
             return True
-        if "/cron/" in f"{path.parent}/":  # /var/spool/cron, whatever lies below
+        if _SPOOL.search(path.as_posix()):
             return False
     try:
         return crontab.has_user_column(text, frozenset(_users_here()))
@@ -85,7 +100,7 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
 
 
 def _users_here() -> Iterator[str]:
-    """Users of this machine who are not named like a program."""
+    """The users of this machine whose names are not also programs."""
     try:
         import pwd
     except ImportError:
@@ -96,7 +111,7 @@ def _users_here() -> Iterator[str]:
 
 
 def machine_zone() -> tuple[str, str]:
-    """The zone in which this machine's cron reads its lines, and what says so."""
+    """The time zone of this machine's cron, and the setting that it comes from."""
     found: dict[str, str] = {}
     _, is_zone, zone = os.path.realpath("/etc/localtime").partition(ZONEINFO)
     if is_zone:
@@ -106,19 +121,19 @@ def machine_zone() -> tuple[str, str]:
     if not found and (file := Path("/etc/timezone")).is_file():
         found["/etc/timezone"] = file.read_text().strip()
     if not found and not Path("/etc/localtime").exists():
-        return "UTC", "this machine names no other"
+        return "UTC", "this machine has no time zone set"
     names = {re.sub(r"^(Etc/)?(UTC|UCT|Zulu|Universal)$", "UTC", zone) for zone in found.values()}
     if len(names) != 1:
-        said = " but ".join(f"{place} says {zone}" for place, zone in found.items())
+        settings = " but ".join(f"{place} says {zone}" for place, zone in found.items())
         raise UsageError(
-            f"the zone of these times is not clear ({said or '/etc/localtime has no name'}): say "
-            "it, as --timezone Europe/Berlin"
+            f"the time zone is unclear ({settings or '/etc/localtime has no name'}): pass it, for "
+            "example --timezone Europe/Berlin"
         )
     return names.pop(), " and ".join(found)
 
 
 def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
-    """Files that are no text: databases, and what Celery beat keeps. None for text."""
+    """Reads a SQLite database or the file of Celery beat. Returns None for any other file."""
     if raw.startswith(SQLITE):
         import sqlite3
 
@@ -132,9 +147,11 @@ def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
     try:
         with dbm.open(str(path), "r") as shelf:
             stored: dict[Any, bytes] = {name: shelf[name] for name in shelf.keys()}  # noqa: SIM118
-        return Read(celery_beat.read_shelf(stored), "the file of Celery beat")
+        return Read(
+            celery_beat.read_shelf(stored, args.timezone or "UTC"), "the file of Celery beat"
+        )
     except (*dbm.error, KeyError, TypeError, ValueError) as error:
-        raise UsageError(f"{path} is no file of Celery beat that can be read: {error}") from error
+        raise UsageError(f"{path} is not a readable Celery beat file: {error}") from error
 
 
 def is_shelf(path: Path) -> bool:
@@ -144,7 +161,7 @@ def is_shelf(path: Path) -> bool:
 
 
 def of_database(args: Namespace, address: str) -> tuple[str, Read]:
-    """The address without its password, and the jobs there."""
+    """Returns the URL without its password, and the entries in the database."""
     from ...outbox.databases import database_at
 
     try:
@@ -152,7 +169,7 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
         connection = database.connect()
     except (QuorateError, ValueError) as error:
         raise UsageError(str(error)) from error
-    except Exception as error:  # of a driver that need not be installed
+    except Exception as error:  # The driver is optional, so its exceptions cannot be named.
         raise UsageError(f"cannot open {masked(address)}: {error}") from error
     with closing(connection):
         return database.shown, _of_tables(args, database.shown, connection)
@@ -175,26 +192,28 @@ def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
 
 
 def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
-    """None: there is no such table."""
+    """Returns None if the table does not exist."""
     cursor = connection.cursor()
     try:
         cursor.execute(f"SELECT * FROM {table} ORDER BY id")
-    except Exception:  # of a driver that need not be installed
+    except Exception:  # The driver is optional, so its exceptions cannot be named.
         return None
     names = [column[0] for column in cursor.description]
     return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
 
 def of_program(spec: str) -> Read:
-    """What `module:name` holds: a scheduler of APScheduler, or an application of Celery."""
+    """Reads the APScheduler scheduler or Celery application at `module:name`."""
     from ..processes.worker import load_module
 
     module, name = load_module(spec)
     found = getattr(module, name, None)
     if type(found).__module__.startswith("quorate."):
-        raise UsageError(f"{spec} is Quorate's: its workers store its schedules when they start")
+        raise UsageError(
+            f"{spec} is a Quorate app: its workers store its schedules when they start"
+        )
     if hasattr(found, "get_jobs"):
         return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")
     if hasattr(getattr(found, "conf", None), "beat_schedule"):
         return Read(celery_beat.from_app(found), "beat_schedule of Celery")
-    raise UsageError(f"{spec} is neither a scheduler of APScheduler nor an application of Celery")
+    raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")

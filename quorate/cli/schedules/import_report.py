@@ -1,4 +1,4 @@
-"""What an import tells: each entry of a source beside what becomes of it."""
+"""The output of an import: each entry of a source, with what happens to it."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ DONE = {
     "create": "created", "change": "changed", "keep": "as before", "pause": "paused",
     "delete": "deleted", "resume": "resumed",
 }  # fmt: skip
-LINES_SHOWN_MAX = 8  # in a remark that holds for many
+LINES_SHOWN_MAX = 8  # per note that applies to many entries
 
 
 def refusal(row: Row) -> str:
-    """Where it is, what stands there, and what to do."""
+    """The message for a refused entry: its location, the reason, and its text."""
     assert isinstance(row.entry, Refused)
     return f"{_place(row)}: {row.entry.why} ({' '.join(row.entry.text.split())[:100]})"
 
 
 def _place(row: Row) -> str:
-    return f"{row.place}, {_entry(row)}" if row.entry else row.place
+    if row.entry is None:
+        return row.place
+    name = f" ({row.entry.name})" if row.entry.line and row.entry.name else ""
+    return f"{row.place}, {_entry(row)}{name}"
 
 
 def _entry(row: Row) -> str:
@@ -36,7 +39,7 @@ def _entry(row: Row) -> str:
 
 
 def show(args: Namespace, plans: Sequence[Plan]) -> None:
-    """A dry run."""
+    """Prints the plan of a dry run."""
     for plan in plans:
         if wants_json(args):
             for row in plan.rows:
@@ -49,7 +52,7 @@ def show(args: Namespace, plans: Sequence[Plan]) -> None:
                 place = row.place
                 print(f"{place}:")
             _show(row, args.prune)
-        _show_remarks(plan)
+        _show_remarks(plan, plan.rows)
         if plan is not plans[-1]:
             print()
 
@@ -63,7 +66,7 @@ def _becomes(row: Row, is_pruning: bool) -> str:
 
 
 def _fields(row: Row, becomes: str) -> dict[str, Any]:
-    """For programs."""
+    """A row of the --json output."""
     entry, step = row.entry, row.step
     found: dict[str, Any] = {"file": row.place, "becomes": becomes}
     if entry is not None:
@@ -81,14 +84,14 @@ def _show(row: Row, is_pruning: bool) -> None:
     becomes = _becomes(row, is_pruning)
     if row.entry is None:
         assert row.step is not None
-        print(f"  {row.step.id} has left it: {becomes}")
+        print(f"  {row.step.id} is no longer in the source: {becomes}")
         return
     print(f"{_entry(row):>9}  {' '.join(row.entry.text.split())}")
     if isinstance(row.entry, Refused):
         print(f"{'':11}refused: {row.entry.why}")
     elif row.step is not None:
         paused = " (paused)" if row.step.body.get("paused") else ""
-        print(f"{'':11}{becomes} {row.step.id}{paused}: {_shown(row.runs) or 'no run is left'}")
+        print(f"{'':11}{becomes} {row.step.id}{paused}: {_shown(row.runs) or 'no future runs'}")
 
 
 def _shown(runs: Sequence[str]) -> str:
@@ -97,10 +100,10 @@ def _shown(runs: Sequence[str]) -> str:
     return f"{', '.join(times)} {runs[0].partition('[')[2].rstrip(']')}" if runs else ""
 
 
-def _show_remarks(plan: Plan) -> None:
-    """Each once, with the entries that it holds for."""
+def _show_remarks(plan: Plan, rows: Iterable[Row]) -> None:
+    """Prints each note once, with the entries that it applies to."""
     remarks: dict[str, list[str]] = {}
-    for row in plan.rows:
+    for row in rows:
         for text in row.entry.told if isinstance(row.entry, Planned) else ():
             where = _entry(row).removeprefix("line ")
             if len(plan.source.parts) > 1:
@@ -113,7 +116,7 @@ def _show_remarks(plan: Plan) -> None:
 
 
 def tell(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) -> None:
-    """What was done."""
+    """Prints what an import did, with the notes about new and changed schedules."""
     done = [
         (row, "failed" if row.step.id in undone else DONE[_becomes(row, is_pruned)])
         for row in plan.rows
@@ -127,6 +130,7 @@ def tell(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) 
         if word != DONE["keep"]:
             what = f": {' '.join(row.entry.text.split())}" if row.entry else ""
             print(f"{word} {row.step.id if row.step else ''}{what}")
+    _show_remarks(plan, (row for row, word in done if word in (DONE["create"], DONE["change"])))
     counted = _counted(word for _, word in done)
     print(f"{plan.source.name}: {counted}; {'; '.join(plan.source.told)}")
 
@@ -135,4 +139,4 @@ def _counted(words: Iterable[str]) -> str:
     counts: dict[str, int] = {}
     for word in words:
         counts[word] = counts.get(word, 0) + 1
-    return ", ".join(f"{count} {word}" for word, count in counts.items()) or "nothing in it"
+    return ", ".join(f"{count} {word}" for word, count in counts.items()) or "no entries"

@@ -1,7 +1,7 @@
-"""`quorate schedules import`: what people have in crontabs and other schedulers, as schedules.
+"""`quorate schedules import`: stores the entries of crontabs and other schedulers as schedules.
 
-All is read and checked before anything is stored. What has left a source is paused before its
-successor is stored, so that both never run.
+Every entry is read and checked before anything is stored. A schedule whose entry was removed is
+paused before new schedules are stored, so that it never runs alongside its replacement.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ...client import Client
 
 LOCK = "schedules-import"
-LOCK_SECONDS = 10  # that the next import waits for one that was killed
+LOCK_SECONDS = 10  # how long the next import waits after an import was killed
 AT_ONCE = 16  # requests
 SHOWN_RUNS = 3
 NAMED_MAX = 5  # schedules with the same error
@@ -54,13 +54,13 @@ ON_DAYS: Mapping[str, set[str]] = {
 
 
 class Refusal(NamedTuple):
-    """Of the cluster, for a time."""
+    """The cluster's reason for rejecting a timing."""
 
     why: str
 
 
 class Row(NamedTuple):
-    """An entry of a source, or a schedule that has left it, and what becomes of it."""
+    """An entry, or a schedule whose entry was removed, with the step that the import takes."""
 
     place: str
     entry: Entry | None
@@ -76,7 +76,7 @@ class Plan(NamedTuple):
         return [row.step for row in self.rows if row.step is not None and row.step.does in does]
 
     def new(self) -> list[ScheduleView]:
-        """As if they were stored already."""
+        """The schedules that this plan creates, as if they were already stored."""
         return [
             ScheduleView(schedule_id=step.id, tags=step.body["tags"])
             for step in self.steps("create")
@@ -90,10 +90,10 @@ class Plan(NamedTuple):
 async def import_all(
     client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
 ) -> int:
-    """One import at a time: two that plan beside each other would mix what their files say."""
+    """A lock allows one import at a time, because concurrent plans would mix their files."""
     if args.notify and args.notify not in [each.name for each in await client.channels.list()]:
         raise UsageError(
-            f"--notify: there is no channel {args.notify}: make it with `quorate channels set`"
+            f"--notify: there is no channel {args.notify}: create it with `quorate channels set`"
         )
     if args.dry_run:
         return await _import_all(client, args, found, options)
@@ -114,7 +114,7 @@ async def _import_all(
     plans = []
     for source in found:
         plans.append(await _plan(client, source, options, stored, args))
-        stored += plans[-1].new()  # what two sources name alike is not the same
+        stored += plans[-1].new()  # Entries of two sources may have the same name.
     refused = [row for plan in plans for row in plan.refused]
     if args.dry_run:
         report.show(args, plans)
@@ -122,7 +122,9 @@ async def _import_all(
     for row in refused:
         complain(report.refusal(row))
     if refused and not args.skip_invalid:
-        complain("nothing was imported: mend these, or say --skip-invalid for the others")
+        complain(
+            "nothing was imported: fix these entries, or pass --skip-invalid to import the rest"
+        )
         return 1
     is_pruning = args.prune and not refused
     is_whole = not refused
@@ -142,8 +144,8 @@ async def _plan(
     stored: Sequence[ScheduleView],
     args: Namespace,
 ) -> Plan:
-    """What the import will do. What is stored as it stands there is not looked at again, unless
-    somebody wants to see its runs."""
+    """Plans the import of one source. Unchanged entries are checked again only in a dry run, which
+    shows their next runs."""
     places = [part.place for part in source.parts for _ in part.entries]
     entries = _named_once([
         _with(each, options) for part in source.parts for each in part.entries
@@ -154,6 +156,8 @@ async def _plan(
     steps = matching.steps(planned, source.name, stored, unread)
     if not args.replace:
         _require_familiar(source, steps)
+    if not args.run_on:
+        _require_same_task(steps)
     if not args.timezone:
         _require_same_zone(source, steps)
     ahead = iter(steps)
@@ -167,12 +171,12 @@ async def _plan(
 
 
 def _named_once(entries: Sequence[Entry]) -> list[Entry]:
-    """A name stands for one schedule; lines of a crontab have none."""
+    """Refuses an entry whose name is already used. Crontab lines have no names."""
     seen: set[str] = set()
     found: list[Entry] = []
     for each in entries:
         if isinstance(each, Planned) and each.name in seen:
-            why = f"{each.name} stands above already: take one of both out, or rename it"
+            why = f"the name {each.name} is used twice: remove or rename one of the entries"
             found.append(Refused(line=each.line, text=each.text, name=each.name, why=why))
         else:
             found.append(each)
@@ -181,7 +185,7 @@ def _named_once(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _with(entry: Entry, options: Mapping[str, Any]) -> Entry:
-    """With what the command line says of all jobs."""
+    """The entry with the job options from the command line."""
     if isinstance(entry, Refused) or not options:
         return entry
     return replace(entry, body={**entry.body, **options})
@@ -196,26 +200,43 @@ def _require_once(
         return
     schedule_id, other = twice[0]
     raise UsageError(
-        f"{len(twice)} of these run already, as {schedule_id} does, which comes from {other}: of "
-        f"the same file, say --source {shlex.quote(other)}; if they are for another machine, send "
-        "them there with --queue"
+        f"{len(twice)} of these entries already run, such as {schedule_id}, imported from {other}. "
+        f"If this is the same file, pass --source {shlex.quote(other)}. If the entries are for "
+        "another machine, route them there with --queue"
     )
 
 
 def _require_familiar(source: Source, steps: Sequence[Step]) -> None:
-    """A file in which nothing is as it was may be another one. Raises UsageError."""
+    """If no earlier entry is left, the user may have named the wrong file. Raises UsageError."""
     ran = [step for step in steps if step.before and not step.before.paused]
     left = [step for step in ran if step.does == "pause"]
     if len(left) == len(ran) > 1:
         raise UsageError(
-            f"none of the {len(left)} schedules that came from {source.name} is in it any more, so "
-            "this may be another file, or the lines were taken out of cron: nothing was changed; "
-            "if they are to stop, say --replace"
+            f"none of the {len(left)} schedules imported from {source.name} is still in it. This "
+            "may be the wrong file, or the lines were removed from cron. Nothing was changed. To "
+            "stop those schedules, pass --replace"
+        )
+
+
+def _require_same_task(steps: Sequence[Step]) -> None:
+    """A CronJob that runs on a worker would stop if it moved to Kubernetes unasked, because it then
+    needs another kind of worker. Raises UsageError."""
+    moved = [
+        step.id
+        for step in steps
+        if step.before
+        and step.before.name == "command"
+        and step.changes.get("name") == "kubernetes"
+    ]
+    if moved:
+        raise UsageError(
+            f"these CronJobs run directly on a worker: {_named(moved)}. Nothing was changed. Pass "
+            "--run-on worker to keep that, or --run-on kubernetes to run them in their images"
         )
 
 
 def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
-    """A crontab means the zone of its machine, and a runner of a CI has another one. Raises
+    """A crontab uses the time zone of its machine, and a CI runner may have another one. Raises
     UsageError."""
     for step in steps:
         before, zone = step.before, step.body.get("timezone")
@@ -229,15 +250,15 @@ def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
             and zone == machine_zone()[0]
         ):
             raise UsageError(
-                f"the times of {source.name} were those of {before.timezone} so far, and this "
-                f"machine has {zone}: say --timezone {before.timezone}, or --timezone {zone} if "
-                "all of them are to move"
+                f"{source.name} was imported with the time zone {before.timezone}, but this "
+                f"machine uses {zone}: pass --timezone {before.timezone} to keep the times, or "
+                f"--timezone {zone} to move them all"
             )
 
 
 async def _forecast(client: Client, rows: Sequence[Row], is_shown: bool) -> list[Row]:
-    """With the next runs; what cannot run is refused. Many lines have the same times, for which the
-    cluster is asked once."""
+    """Adds the next runs to each row, and refuses entries that can never run. The cluster is asked
+    once for each distinct timing."""
     asked: dict[bytes, dict[str, Any]] = {}
     keys: list[bytes | None] = []
     for row in rows:
@@ -261,8 +282,8 @@ async def _forecast(client: Client, rows: Sequence[Row], is_shown: bool) -> list
 
 
 def _timing(step: Step) -> dict[str, Any]:
-    """What says when it will run, also by what people have changed; the id counts where a value is
-    drawn from it."""
+    """The fields that decide when the schedule runs, including changes made by hand. The id is
+    included if jitter or an `H` field is derived from it."""
     body = dict(step.body)
     if step.before is not None:
         body = {**msgspec.to_builtins(step.before), **step.changes}
@@ -282,12 +303,14 @@ async def _runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
 
 
 def _checked(row: Row, runs: list[str] | Refusal) -> Row:
-    """What a stored schedule does stays as it was when its successor is refused."""
+    """Validates a row. If the new definition is refused, the stored schedule stays unchanged."""
     assert row.step is not None
     assert isinstance(row.entry, Planned)
     before = row.step.before
     if isinstance(runs, Refusal) and before is not None and before.status == "ended":
-        return row._replace(step=replace(row.step, does="keep"))  # which is no fault of the file
+        return row._replace(
+            step=replace(row.step, does="keep")
+        )  # That is not an error in the file.
     try:
         if isinstance(runs, Refusal):
             raise ValueError(runs.why)
@@ -300,7 +323,7 @@ def _checked(row: Row, runs: list[str] | Refusal) -> Row:
 
 
 async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
-    """The schedules with which it could not be done, after telling why."""
+    """Applies the plan. Reports errors, and returns the ids of the schedules that failed."""
     left = [step.id for step in plan.steps("pause")]
     live = [s.id for s in plan.steps("pause") if s.before and s.before.status == "pending"]
     note = f"{matching.LEFT} {plan.source.name}; `import --prune` deletes it"
@@ -321,29 +344,29 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
             await client.schedules.resume(schedule_id)
 
     if undone := await _each(pause, live):
-        complain("nothing else was imported, as old and new would run beside each other")
+        complain("nothing else was imported, because old and new schedules would both run")
         return undone | {step.id for step in stored.values() if step.does != "keep"}
     undone = await _each(store, [s.id for s in stored.values() if s.does != "keep" or s.resumes])
     if runs_on := [step.id for step in stored.values() if step.runs_on]:
         complain(
-            f"switched off in {plan.source.name}, and running on here, as after a move: "
+            f"disabled in {plan.source.name}, but still running here, as after a migration: "
             f"{_named(runs_on)}; `quorate schedules pause ID` stops one"
         )
     if is_pruning and undone and left:
-        complain("nothing was deleted, as not all was stored")
+        complain("nothing was deleted, because some schedules could not be stored")
         return undone.union(left)
     return undone | await _each(partial(_delete, client), left if is_pruning else [])
 
 
 async def _delete(client: Client, schedule_id: str) -> None:
-    """With its alert, if `--notify` has made one."""
+    """Deletes a schedule, and its alert if `--notify` created one."""
     await client.schedules.delete(schedule_id)
     with suppress(NotFound):
         await client.alerts.delete(_alert_name(schedule_id))
 
 
 async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> bool:
-    """One for each schedule whose source mails what happened. False: not for all of them."""
+    """Creates an alert for each schedule whose source sends mail. Returns False on a failure."""
 
     async def watch(schedule_id: str) -> None:
         path = path_of("alerts", _alert_name(schedule_id))
@@ -356,9 +379,9 @@ async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> 
         if isinstance(row.entry, Planned) and row.entry.mails and row.step is not None
     ]
     if not mailing:
-        complain("--notify made no alert, as nothing in there mails anybody: `quorate alerts set`")
+        complain("--notify created no alert, as no entry sends mail: use `quorate alerts set`")
     if await _each(watch, [each for each in mailing if each not in undone]):
-        complain("these run, but --notify could not make their alerts")
+        complain("these schedules run, but --notify could not create their alerts")
         return False
     return True
 
@@ -368,7 +391,7 @@ def _alert_name(schedule_id: str) -> str:
 
 
 async def _each(act: Callable[[str], Coroutine[Any, Any, None]], ids: Sequence[str]) -> set[str]:
-    """Those that failed; what fails for many is told once. Ends early when no node answers."""
+    """Returns the ids that failed, and reports each error once. Stops if no node responds."""
     failed: dict[str, list[str]] = {}
 
     async def one(schedule_id: str) -> None:
@@ -391,7 +414,7 @@ def _named(ids: Sequence[str]) -> str:
 
 
 async def _at_once(act: Callable[[Any], Coroutine[Any, Any, None]], items: Sequence[Any]) -> None:
-    """A few at a time; the first exception ends it."""
+    """Processes a few items at a time, and stops at the first exception."""
     waiting = iter(items)
 
     async def some() -> None:

@@ -116,6 +116,11 @@ def test_a_run_that_flock_would_end_at_once_is_left_out() -> None:
         ("0 3 * * * backup /home", None),
         ("0 3 * * * ann backup", None),
         ("0 3 * * * backup", False),
+        ("0 3 * * * ubuntu /home/ubuntu/x.sh", True),
+        ("0 3 * * * alice php artisan", None),
+        ("0 3 * * * shop-app /srv/shop/nightly", None),
+        ("0 3 * * * shop-tool /srv/shop/data\n0 4 * * * /usr/bin/x y", False),
+        ("0 3 * * * php /srv/shop/cron.php", False),
         ("A=0 3 4 5 6 root x", False),
     ],
 )
@@ -134,6 +139,10 @@ def test_what_may_be_a_user_or_a_program_is_asked_for(line: str, says: bool | No
         ("@sometimes x", "@daily"),
         ("* * * * *", "no command"),
         ("* * *", "five fields"),
+        ("0 0 3 * * * * x", "sixth time field"),
+        ("0 0 3 * * ? x", "sixth time field"),
+        ("0 0 3 * * MON-FRI x", "sixth time field"),
+        ("0 22-2 * * * x", "22-23,0-2"),
     ],
 )
 def test_what_cannot_be_carried_over_names_the_cure(line: str, why: str) -> None:
@@ -179,3 +188,22 @@ def test_random_lines_run_when_an_independent_engine_says() -> None:
         ours = [each.nominal_ms for each in islice(steps, 3) if isinstance(each, Occurrence)]
         theirs = islice(CronSim(" ".join(fields), start), 3)
         assert ours == [round(at.timestamp() * 1000) for at in theirs], fields
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        ("0 3 * January Monday-Friday", "0 3 * jan mon-fri"),
+        ("0 3 * * fri-sun", "0 3 * * fri-sun"),
+        ("0 3 * * 5#2", "0 3 * * 5#2"),
+    ],
+)
+def test_names_and_extensions_are_read(theirs: str, ours: str) -> None:
+    assert planned(f"{theirs} 7z a")[0].body["schedule"] == ours
+
+
+def test_backslashes_are_read_as_in_debians_cron() -> None:
+    (line,) = planned(r"@daily a\\b \n \% c\\%in\\put\%")
+    assert line.body["payload"]["command"] == "cd; a\\b \\n % c\\"
+    assert line.body["payload"]["stdin"] == "in\\\\put%\n"
+    assert "Cronie" in line.told[0]

@@ -7,11 +7,12 @@ import os
 import pickle
 import shelve
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -24,10 +25,14 @@ from quorate.schedule_files.planned import Planned, Refused
 START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
 
 
-def runs(body: Mapping[str, Any]) -> list[datetime]:
-    """The next three as a node plans them."""
-    plan = Plan((Trigger(cron=body["schedule"]),), timezone=body["timezone"])
-    steps = walk(plan, "s", round(START.timestamp() * 1000), {})
+def runs(body: Mapping[str, Any], start: datetime = START) -> list[datetime]:
+    """The next three runs, as a node plans them."""
+    dst = body.get("dst", {"gap": "run", "overlap": "first"})
+    plan = Plan(
+        (Trigger(cron=body["schedule"]),), timezone=body["timezone"], gap=dst["gap"],
+        repeat=dst["overlap"], dst_explicit="dst" in body,
+    )  # fmt: skip
+    steps = walk(plan, "s", round(start.timestamp() * 1000), {})
     try:
         found = [each.nominal_ms for each in islice(steps, 3) if isinstance(each, Occurrence)]
     except TimingError:  # it never fires
@@ -99,8 +104,19 @@ def test_random_cron_triggers_fire_when_apscheduler_says() -> None:
 
     rng = Random(11)
     ways = {
-        "month": ["*", "*", "2-5", "*/3", "jan,nov"],
-        "day": ["*", "*", "*/2", "13", "5-20/5", "last", "1st mon,3rd fri", "last sun"],
+        "month": ["*", "*", "2-5", "*/3", "jan,nov", "11/1"],
+        "day": [
+            "*",
+            "*",
+            "*/2",
+            "13",
+            "5-20/5",
+            "last",
+            "1st mon,3rd fri",
+            "last sun",
+            "*/9,last fri",
+            "20/4,last",
+        ],
         "day_of_week": ["*", "*", "mon-fri", "sun", "0,6", "*/2", "1-5/2"],
         "hour": ["*", "3", "8-17/3", "*/5"],
         "minute": ["0", "*/7", "10-50/20", "*"],
@@ -123,14 +139,20 @@ def test_random_crontabs_of_celery_are_due_when_it_says() -> None:
     rng = Random(5)
     for _ in range(300):
         fields = {
-            "minute": rng.choice(["0", "*/7", "10-50/20", "*", {1, 31}]),
+            "minute": rng.choice(
+                ["0", "*/7", "10-50/20", "*", {1, 31}, range(0, 60, 25), "50-10/7"]
+            ),
             "hour": rng.choice(["*", 3, "8-17/3", "*/5"]),
-            "day_of_month": rng.choice(["*", "*", "*/2", "13", "5-20/5"]),
+            "day_of_month": rng.choice(["*", "*", "*/2", "13", "5-20/5", "28-3", "1-31", [1, 2]]),
             "month_of_year": rng.choice(["*", "*", "2-5", "*/3"]),
-            "day_of_week": rng.choice(["*", "*", "mon-fri", "sunday", "0,6", "1-5/2"]),
+            "day_of_week": rng.choice(
+                ["*", "*", "mon-fri", "sunday", "0,6", "1-5/2", "fri-mon/2", "*/3"]
+            ),
         }
         schedule = schedules.crontab(**fields, nowfun=lambda: START)
         body = celery_beat._timing(schedule, "UTC")
+        pickle_of = pickle.dumps(schedules.crontab(**fields), rng.choice([2, 4]))
+        assert celery_beat._timing(pickled.read(pickle_of), "UTC") == body
         theirs = [START]
         for _ in range(3):
             last, delta, _ = schedule.remaining_delta(theirs[-1], tz=UTC)
@@ -206,3 +228,96 @@ def test_tables_of_django_celery_beat() -> None:
     assert (bodies[0]["queue"], bodies[0]["queue_timeout_seconds"]) == ("m", 60.0)
     assert (bodies[0]["tags"], bodies[1]["paused"]) == (["about:Ä"], True)
     assert bodies[2]["max_executions"] == 1
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+CLOCK_CHANGES = [datetime(2027, 3, 27, 12, tzinfo=UTC), datetime(2027, 10, 30, 12, tzinfo=UTC)]
+
+
+@pytest.mark.parametrize("start", CLOCK_CHANGES)
+@pytest.mark.parametrize("hour", ["2", "1-3", "*/2"])
+def test_clock_changes_are_handled_as_in_the_source(start: datetime, hour: str) -> None:
+    cron = pytest.importorskip("apscheduler.triggers.cron")
+    celery = pytest.importorskip("celery")
+    from celery.schedules import crontab
+
+    from quorate.schedule_files.apscheduler import _timing
+
+    start += timedelta(hours=9)
+    trigger = cron.CronTrigger(minute=30, hour=hour, timezone=BERLIN)
+    theirs = [start]
+    for _ in range(3):
+        now = theirs[-1] + timedelta(seconds=1)
+        theirs.append(trigger.get_next_fire_time(None, now).astimezone(UTC))
+    assert runs(_timing(trigger), start) == theirs[1:]
+
+    app = celery.Celery(set_as_current=False)
+    app.conf.timezone = "Europe/Berlin"
+    theirs = [start]
+    schedule = crontab(30, hour, app=app, nowfun=lambda: theirs[-1].astimezone(BERLIN))
+    for _ in range(3):
+        theirs.append(theirs[-1] + schedule.remaining_estimate(theirs[-1].astimezone(BERLIN)))
+    assert runs(celery_beat._timing(schedule, "Europe/Berlin"), start) == theirs[1:]
+
+
+def test_a_celery_app_is_read_as_beat_reads_it() -> None:
+    celery = pytest.importorskip("celery")
+    from celery.schedules import crontab
+
+    app = celery.Celery(set_as_current=False)
+    app.conf.task_routes = {"mail.*": {"queue": "mail"}}
+    app.conf.beat_schedule = {
+        "range": {"task": "mail.send", "schedule": crontab(minute=range(0, 60, 25))},
+        "generator": {"task": "t", "schedule": crontab(minute=(each for each in (1, 2, 9)))},
+        "round": {"task": "t", "schedule": 330.0, "relative": True},
+        "clock": {"task": "t", "schedule": crontab(nowfun=lambda: START)},
+        "late": {"task": "t", "schedule": 5.0, "options": {"countdown": 60}},
+        "half": {"task": "t"},
+    }
+
+    def add(sender: Any, **_: Any) -> None:
+        sender.add_periodic_task(10.0, sender.signature("t"), name="added")
+
+    app.on_after_finalize.connect(add)
+    found: dict[str, Any] = {each.name: each for each in celery_beat.from_app(app)}
+    assert (found["range"].body["schedule"], found["range"].body["queue"]) == (
+        "0,25,50 * * * *",
+        "mail",
+    )
+    assert found["generator"].body["schedule"] == "1-2,9 * * * *"
+    assert "queue" not in found["generator"].body
+    assert found["round"].body["every_seconds"] == 300
+    assert found["added"].body["every_seconds"] == 10
+    for name, word in (("clock", "nowfun"), ("late", "countdown"), ("half", "`schedule`")):
+        assert word in found[name].why
+
+
+def test_stored_times_keep_their_offset_and_phase() -> None:
+    pytest.importorskip("apscheduler")
+    from apscheduler.triggers.combining import OrTrigger
+    from apscheduler.triggers.cron import CronTrigger
+    from apscheduler.triggers.date import DateTrigger
+    from apscheduler.triggers.interval import IntervalTrigger
+
+    from quorate.schedule_files import apscheduler
+
+    def read(*triggers: Any, functions: str = "m:f m:f") -> list[Any]:
+        states = (
+            {"id": "x", "func": name, "trigger": trigger, "next_run_time": 1}
+            for name, trigger in zip(functions.split(), triggers, strict=False)
+        )
+        return apscheduler.read_rows(map(pickle.dumps, states))
+
+    once = DateTrigger(datetime(2030, 1, 1, 12, tzinfo=timezone(timedelta(hours=2))))
+    daily = IntervalTrigger(days=1, start_date=START.replace(microsecond=7), timezone=UTC)
+    first, second = read(once, daily)
+    assert first.body["at"] == ["2030-01-01T10:00:00.000Z"]
+    assert second.body["anchor"] == "2000-01-01T22:30:00.000Z"
+    later = CronTrigger(hour=3, start_date="2030-01-01", timezone=UTC)
+    assert "start" in read(OrTrigger([later, daily]))[0].why
+    (either,) = read(OrTrigger([CronTrigger(hour=2, timezone=BERLIN), daily]))
+    assert (either.body["dst"]["gap"], either.body["any_of"][0]) == (
+        "shift",
+        {"schedule": "0 2 * * *"},
+    )
+    assert all("a:run and b:run" in e.why for e in read(once, once, functions="a:run b:run"))

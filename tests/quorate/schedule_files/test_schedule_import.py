@@ -315,3 +315,42 @@ def test_a_dry_run_counts_in_what_people_have_changed() -> None:
     assert importing._timing(step) == {"schedule": "0 2 * * *", **stored}
     step = msgspec.structs.replace(step, does="change", changes={"schedule": "0 3 * * *"})
     assert importing._timing(step) == {"schedule": "0 3 * * *", **stored}
+
+
+@pytest.mark.parametrize(
+    ("folder", "command"), [("deploy/cron", "php x"), ("spool/cron", "www-data php x")]
+)
+async def test_only_the_spool_directory_rules_out_a_user_column(
+    node: Client, run: Import, tmp_path: Path, folder: str, command: str
+) -> None:
+    (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / folder / "app").write_text("* * * * * www-data php x\n")
+    assert (await run(tmp_path / folder / "app"))[0] == 0
+    assert [*(await live(node)).values()] == [f"cd; {command}"]
+
+
+async def test_a_cronjob_moves_from_a_worker_to_kubernetes_only_on_request(
+    node: Client, run: Import, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "jobs.json"
+    file.write_text(json.dumps(cronjob("a", "30 2 * * *", timeZone="Europe/Berlin")))
+    assert (await run(file, "--run-on", "worker"))[0] == 0
+    code, _, errors = await run(file)
+    assert (code, "--run-on worker" in errors) == (2, True)
+    assert (await node.schedules.get("a")).name == "command"
+    words = ["schedules", "import", str(file), "--run-on", "kubernetes", "--nodes", url]
+    assert await asyncio.to_thread(main, words) == 0
+    assert "quorate worker --kubernetes" in capsys.readouterr().out
+    stored = await node.transport.json("GET", "/v1/schedules/a")
+    assert (stored["name"], stored["payload"]["image"]) == ("kubernetes", "x")
+    assert stored["dst"] == {"gap": "skip", "overlap": "both"}
+    assert set((await run(file))[1].values()) == {"as before"}
+    file.write_text(json.dumps(cronjob("a", "@every 1h")))
+    assert (await run(file))[0] == 0
+    assert (await node.schedules.get("a")).every_seconds == 3600
+
+
+async def test_a_systemd_timer_is_refused_as_such(run: Import, tmp_path: Path) -> None:
+    (tmp_path / "a.timer").write_text("# Nightly\n[Timer]\nOnCalendar=daily\n")
+    code, _, errors = await run(tmp_path / "a.timer")
+    assert (code, "line 2: systemd units" in errors) == (2, True)
