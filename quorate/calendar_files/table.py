@@ -78,6 +78,7 @@ def _rows_of(text: str) -> list[Row]:
     """Split at the separator that leaves dates alone in their cells; without empty rows."""
     text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
     best: list[Row] = []
+    chosen = SEPARATORS[0]
     most = (-1, -1)
     for separator in SEPARATORS:
         reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
@@ -91,8 +92,23 @@ def _rows_of(text: str) -> list[Row]:
             raise CalendarRefused(f"line {line}: this is not valid CSV ({error})") from None
         dated = sum(any(map(_is_date, cells)) for _, cells in rows)
         if (rank := (dated, max((len(cells) for _, cells in rows), default=0))) > most:
-            best, most = rows, rank
+            best, most, chosen = rows, rank, separator
+    _require_closed_quotes(text, chosen)
     return best
+
+
+def _require_closed_quotes(text: str, separator: str) -> None:
+    """A quote that is not closed would turn the following rows into part of one label."""
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, strict=True)
+    while True:
+        line = reader.line_num + 1
+        try:
+            next(reader)
+        except StopIteration:
+            return
+        except csv.Error:
+            if reader.line_num > line:  # Stray quotes within one line lose no row.
+                raise CalendarRefused(f"line {line}: a quote is never closed: close it") from None
 
 
 def _is_date(cell: str) -> bool:

@@ -215,5 +215,8 @@ def of_program(spec: str) -> Read:
     if hasattr(found, "get_jobs"):
         return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")
     if hasattr(getattr(found, "conf", None), "beat_schedule"):
-        return Read(celery_beat.from_app(found), "beat_schedule of Celery")
+        try:
+            return Read(celery_beat.from_app(found), "beat_schedule of Celery")
+        except ImportError as error:
+            raise UsageError(f"{spec}: a task module cannot be imported: {error}") from error
     raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")

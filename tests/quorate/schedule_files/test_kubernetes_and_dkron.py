@@ -8,10 +8,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from chaos.live.delegated.kubernetes import FakeKubernetes
+from quorate.delegation import base
+from quorate.delegation.kubernetes.api import KubernetesApi
+from quorate.delegation.kubernetes.credentials import Access
+from quorate.delegation.kubernetes.engine import KubernetesEngine
 from quorate.delegation.kubernetes.spec import KubernetesPayload, manifest_of
 from quorate.schedule_files import dkron, go_cron, kubernetes
 from quorate.schedule_files.documents import Document, json_documents, yaml_documents
 from quorate.schedule_files.planned import CannotCarry, Entry, Planned, Refused
+from quorate.testing import ContextStub
 
 MANIFEST = """\
 apiVersion: v1
@@ -143,8 +149,14 @@ def test_values_of_configmaps_and_names_of_secrets_come_along() -> None:
 
 
 def job(name: str, schedule: str = "", **more: Any) -> dict[str, Any]:
-    base = {"name": name, "schedule": schedule, "executor": "shell", "parent_job": "", "tags": None}
-    return {**base, "executor_config": {"command": f"echo '{name} x'"}, **more}
+    common = {
+        "name": name,
+        "schedule": schedule,
+        "executor": "shell",
+        "parent_job": "",
+        "tags": None,
+    }
+    return {**common, "executor_config": {"command": f"echo '{name} x'"}, **more}
 
 
 def test_jobs_of_dkron_with_children_tags_and_requests() -> None:
@@ -230,6 +242,22 @@ def test_a_cronjob_runs_as_a_job_with_its_pod_template() -> None:
     assert template["spec"].items() >= {**kept, "restartPolicy": "Never"}.items()
     limit["resourceFieldRef"]["containerName"] = "main"
     assert template["spec"]["containers"] == [{**container, "name": "main", "env": env[1:]}]
+
+
+async def test_an_imported_cronjob_runs_through_the_kubernetes_task() -> None:
+    code = "import os, sys; print(sys.argv[1], os.environ['P'])"
+    container = {
+        "name": "app", "image": "python:3.13", "command": ["python", "-c", code],
+        "args": ["$${HOME}"], "env": [{"name": "P", "value": "pa$$word"}],
+    }  # fmt: skip
+    (entry,) = read(cronjob({"containers": [container]}, namespace="shop"))
+    payload, context = msgspec.convert(entry.body["payload"], KubernetesPayload), ContextStub("17")
+    async with FakeKubernetes().serving() as server:
+        api = KubernetesApi(Access(server.url, "shop", lambda: server.token, None))
+        await base.run(context, KubernetesEngine(api, payload, print), None, grace_seconds=1)
+        await base.wait_removed()
+        await api.close()
+    assert context.lines == ["${HOME} pa$word"]
 
 
 def test_only_several_or_special_namespaces_need_a_label() -> None:
