@@ -17,6 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from .connection.blocked_loops import warn_inside_loop
@@ -81,7 +82,9 @@ class LoopThread:
             if not self.is_alive or self._ended.done():
                 work.close()
                 raise ClientClosed
-            future = asyncio.run_coroutine_threadsafe(work, self.loop)
+            context = copy_context()
+            context.run(RUNNER.set, None)  # A callback of a blocking call may have come here.
+            future = context.run(asyncio.run_coroutine_threadsafe, work, self.loop)
         try:
             return future.result()
         except concurrent.futures.CancelledError:
@@ -173,12 +176,11 @@ class Runner(LoopThread):
 
     def sleep(self, seconds: float) -> None:
         """Raises ClosedMeanwhile soon after another thread has called `stop`."""
-        until = time.monotonic() + seconds
         while not self._is_stopped:
-            left = until - time.monotonic()
-            if left <= 0:
+            if seconds <= 0:
                 return
-            time.sleep(min(left, NOTICE_STOP_SECONDS))
+            time.sleep(min(seconds, NOTICE_STOP_SECONDS))
+            seconds -= NOTICE_STOP_SECONDS
         raise ClosedMeanwhile
 
     def stop(self) -> None:

@@ -224,6 +224,23 @@ def test_many_waiting_threads_get_their_own_answers(
         handles[0].status()
 
 
+def test_resources_use_asyncio_only_on_a_loop() -> None:
+    """A blocking call has no event loop until it awaits `on_loop()`."""
+    only_on_a_loop = {"locks.py", "events.py"}  # Locks and streams use `LoopThread.run`.
+    uses_loop = re.compile(r"asyncio\.[a-z]|\.session\(\)")
+    for file in (ROOT / "quorate" / "resources").glob("*.py"):
+        text = file.read_text(encoding="utf-8")
+        if file.name not in only_on_a_loop:
+            assert "on_loop()" in text or not uses_loop.search(text), file.name
+
+
+def test_a_backup_moves_to_the_background_loop(quorate_node: str, tmp_path: Path) -> None:
+    with client_of(quorate_node) as client:
+        client.backups.save(tmp_path / "backup")
+        assert client.cluster()["node_id"]
+    assert (tmp_path / "backup").stat().st_size
+
+
 async def test_tls_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificates = pytest.importorskip("quorate.cli.access.certificates")
     authority = certificates.make_authority(timedelta(days=9))
@@ -254,12 +271,16 @@ if "--preload" in sys.argv:  # Django itself has to be imported after the patch.
     from gevent import monkey
     monkey.patch_all()
 
+from importlib import import_module
 import django
 from django.conf import settings
 
 settings.configure(
     ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="x", DEBUG_PROPAGATE_EXCEPTIONS=True,
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    TASKS={"default": {
+        "BACKEND": "quorate.django.TaskBackend", "OPTIONS": {"nodes": NODE, "retry_seconds": 30},
+    }},
 )
 django.setup()
 
@@ -268,6 +289,7 @@ from django.db import connection
 from django.http import HttpResponse
 from django.urls import path
 from quorate.celery import Celery
+from quorate.django.tasks_api import PACKAGE
 
 app = Celery("web", broker=NODE)
 app.scheduler.use_nodes(NODE)
@@ -275,6 +297,9 @@ app.scheduler._retry_seconds = 30
 
 @app.task
 def work(): ...
+
+@import_module(PACKAGE).task
+def mail(): ...
 
 def answer(text):
     with connection.cursor() as cursor:  # Django refuses this while an event loop runs.
@@ -289,6 +314,7 @@ urlpatterns = [
     path("delay", lambda request: answer(work.delay().id)),
     path("wait/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).wait(60).status)),
     path("cancel/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).cancel().status)),
+    path("enqueue", lambda request: answer(mail.enqueue().id)),
     path("lock", locked),
 ]
 application = get_wsgi_application()
@@ -318,7 +344,7 @@ def test_django_under_gevent(quorate_node: str, tmp_path: Path, flags: list[str]
 
     try:
         with ThreadPoolExecutor(4) as threads:
-            ids = [*threads.map(get, ["delay"] * 8)]
+            ids = [*threads.map(get, ["enqueue", "delay"] * 4)]
             assert len(set(ids)) == 8
             waiting_view = threads.submit(get, f"wait/{ids[0]}")
             assert [*threads.map(get, ["lock"] * 3)] == ["locked"] * 3

@@ -9,7 +9,7 @@ import inspect
 import random
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from functools import wraps
+from functools import lru_cache, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -32,6 +32,7 @@ INSTEAD = {
     "Strategy": "use the hooks of app.scheduler",
     "Request": "use the hooks of app.scheduler",
 }
+_cached_header = lru_cache(maxsize=1_024)(header_of)  # Every `delay` checks its arguments.
 
 
 class Task:
@@ -106,7 +107,9 @@ class Task:
             return
         name = getattr(self.run, "__name__", self.name)
         try:
-            header_of(self.run).bind(*args, **kwargs)
+            (_cached_header if inspect.isroutine(self.run) else header_of)(self.run).bind(
+                *args, **kwargs
+            )
         except TypeError as error:
             raise TypeError(f"{name}() {error}") from None
 
