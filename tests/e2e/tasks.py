@@ -61,3 +61,19 @@ async def slow(seconds: float, ctx: Context) -> int:
 async def asks(ctx: Context) -> list[object]:
     answer = await ctx.ask("Go on?", bool, to="ops", timeout="1h")
     return [answer and answer.value, answer and answer.by, ctx.attempt]
+
+
+@app.task(max_retries=0)
+async def remember(turns: int, ctx: Context) -> bool:
+    """Saves results of 1 MB, waits for the event `wake`, and checks what it has saved."""
+
+    def answer(turn: int) -> str:
+        return f"{ctx.job_id}:{turn:08}".rjust(20) * 50_000
+
+    def ask(turn: int) -> str:
+        record(f"{ctx.job_id} {turn}")
+        return answer(turn)
+
+    answers = [await ctx.run(turn, ask, turn) for turn in range(turns)]
+    await ctx.event("wake", timeout="1h")
+    return answers == [answer(turn) for turn in range(turns)]

@@ -6,6 +6,8 @@ import asyncio
 import gc
 import json
 import os
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,8 @@ import pytest
 
 from cluster import scratch, step_store
 from cluster.backup.__main__ import main
-from quorate import Context, QuorateError, Scheduler, Worker
+from cluster.history import upkeep
+from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
 from quorate.durable.store import Patience, Store
 from quorate.testing import free_port, local_node
 
@@ -28,8 +31,8 @@ def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Talks:
-    def __init__(self, url: str, paid: list[int]) -> None:
-        self.app = app = Scheduler(url, retry_seconds=1)
+    def __init__(self, url: str, paid: list[int], key: str | None = None) -> None:
+        self.app = app = Scheduler(url, key=key, retry_seconds=1)
 
         @app.task(queue="red.talk", name="talk")
         async def talk(ctx: Context) -> bool:
@@ -94,6 +97,49 @@ async def test_a_clone_from_a_step_gets_the_results_before_it() -> None:
         await talks.finish(json.loads(clone)["id"])
         await talks.app.close()
     assert len(paid) == 4
+
+
+async def test_the_results_of_a_deleted_tenant_are_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
+    gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
+    others, listen = {*scratch.DESCRIPTORS}, f"127.0.0.1:{free_port()}"
+    async with local_node(tmp_path, listen=listen, **KEY) as url:
+        async with Client(url) as anybody:
+            key = (await anybody.access.init(grace=0)).key
+        talks = Talks(url, [], key)
+        finished = await talks.asleep()
+        await talks.finish(finished)
+        async with Worker(talks.app, queues=["red.talk"]):
+            dead = await talks.app.submit("talk", queue="red.talk", total_timeout=1)
+            assert (await dead.wait(30)).status == "failed"
+        assert SECRET.encode() in await talks.ask("GET", f"/v1/jobs/{dead.id}/steps")
+        assert on_disk(others)
+        await talks.ask("DELETE", "/v1/tenants/red")
+        await assert_gone(talks, finished, dead.id)
+        async with asyncio.timeout(30):
+            while scratch.DESCRIPTORS - others or functions_in_history(tmp_path):
+                gc.collect()
+                await asyncio.sleep(0.05)
+        await talks.app.close()
+    async with local_node(tmp_path, listen=listen, **KEY) as url:  # It replays the journal.
+        talks = Talks(url, [], key)
+        await assert_gone(talks, finished, dead.id)
+        await talks.app.close()
+
+
+async def assert_gone(talks: Talks, *job_ids: str) -> None:
+    assert b"\nquorate_step_results_bytes 0" in await talks.ask("GET", "/metrics")
+    for job_id in job_ids:
+        with pytest.raises(NotFound):
+            await talks.ask("GET", f"/v1/jobs/{job_id}/steps")
+
+
+def functions_in_history(folder: Path) -> int:
+    (path,) = folder.rglob("history.sqlite")
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
+        return int(db.execute("SELECT count(*) FROM past_function").fetchone()[0])
 
 
 async def test_a_node_that_cannot_read_a_result_stops_and_a_restart_repairs_it(
