@@ -103,6 +103,7 @@ class Function:
         self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
+        self._event_waits: dict[bytes, _Call] = {}  # The same for named events.
         self._unclaimed: frozenset[int] = frozenset()  # Message ids, as reported to the cluster.
         # For each receive that has rejected a message: the wait at which it goes on if it is
         # cancelled and called again.
@@ -176,9 +177,9 @@ class Function:
     def silences(self, line: str = "") -> bool:
         """Whether an earlier attempt has said this, too, as all that was done here so far was done
         before. What follows the last saved step may be new, so it is kept until that is known."""
-        if self._is_new or not (self._past.seen or self.expects_past):
+        if self._is_new or not (self._past.seen > self._past.inherited or self.expects_past):
             return False
-        if line and not self._past.saved:
+        if line and self._past.saved.keys() <= self._abandoned.keys():
             self._held.append(line)
         return True
 
@@ -263,12 +264,16 @@ class Function:
         self.waits.holds = self._past.holds
         if not (self._past.seen or self._past.opened):
             await self._wait_for_room()  # The room that is left is for functions that have begun.
-        for key in self._past.older_messages:
+        for key in self._past.unclaimed:
             self._abandoned[key] = None
         self._knows_past = True
         if self.expects_past:
             self.expects_past = False
-            self._held = [] if self._past.seen else self._held
+            if self._past.seen > self._past.inherited:
+                self._held = []
+            elif self._past.inherited and not self._past.opened:  # This round has only begun.
+                for line in self.held():
+                    self._context.log(line)
 
     async def _wait_for_room(self) -> None:
         """Returns when the cluster can save another step. This is a wait like any other: it takes
@@ -638,9 +643,9 @@ class Function:
         """Whether `finish` would do anything."""
         return (
             self.is_unfinished
-            or bool(self._receives)
+            or bool(self._receives or self._event_waits)
             or self._context.is_cleaning_up
-            or bool(self._past.older_messages)
+            or bool(self._past.unclaimed)
         )
 
     async def finish(
@@ -652,7 +657,7 @@ class Function:
                 await self._clean_up_branches()
         await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
         if (error is None or isinstance(error, BeginAgain)) and not gives_up():
-            await self._give_back_messages()
+            await self._give_back(begins_again=error is not None)
 
     async def _clean_up_branches(self) -> None:
         """`gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of
@@ -1047,10 +1052,13 @@ class Function:
         for message_id in sorted(self._unclaimed - known):
             self.say_in_background(Said("give_back", wait=message_id))
 
-    async def _give_back_messages(self) -> None:
-        """Messages that reached only cancelled receives become unread again. No replay follows
-        that could take them over, because the function has returned or begins again."""
+    async def _give_back(self, *, begins_again: bool) -> None:
+        """Messages that reached only cancelled receives become unread again, and such events are
+        kept for the next round. No replay follows that could take them over, because the function
+        has returned or begins again."""
         receives, self._receives = self._receives, {}
+        if begins_again:
+            receives |= self._event_waits
         if not (receives or self._abandoned) or self._is_lost:
             return
         for key, call in receives.items():  # An open receive could take a message at any time.
@@ -1060,8 +1068,13 @@ class Function:
         if receives:
             await self.look()
         for key in {**receives, **self._abandoned}:
-            if (found := self._past.saved.get(key)) is not None and found.message_id:
+            if (found := self._past.saved.get(key)) is None:
+                continue
+            if found.message_id:
                 await self.store.say(Said("give_back", key, wait=int(found.message_id)))
+            elif begins_again and found.kind == "event" and found.status == "completed":
+                number = self._past.origins.get(found.number, found.number)
+                await self.store.say(Said("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
         """See `Context.patched`. False is not saved: the records that show that the job had come
@@ -1140,6 +1153,8 @@ class Function:
         async with self._begin(name, "wait") as call:
             if wanted.kind == "receive":
                 self._receives[call.key] = call
+            elif wanted.events:
+                self._event_waits[call.key] = call
             await self._enter(call)
             if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
                 await self.look()
@@ -1151,6 +1166,7 @@ class Function:
                 await self._replay(call, found.number)
             self._abandoned.pop(call.key, None)
             self._receives.pop(call.key, None)
+            self._event_waits.pop(call.key, None)
             if self._unclaimed:
                 self._report_unclaimed()
         return None if found is None or found.status == "missed" else found

@@ -12,7 +12,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from ..wire.durable import StepView
+from ..wire.durable import UNCLAIMED_EVENT, StepView
 from . import names
 from .decisions import TOOK_OVER, Decision, decision_of
 from .names import Name
@@ -34,7 +34,9 @@ class Past:
         self.saved: dict[bytes, StepView] = {}  # and not asked for yet
         self.opened: dict[bytes, tuple[int, float]] = {}  # waits: their numbers, and until when
         self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
-        self.older_messages: list[bytes] = []  # See `OLDER_MESSAGE`.
+        self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
+        self.inherited = 0  # So many records are events from before `BeginAgain`.
+        self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
         self.has_clean_up = False  # The cluster knows that the function has clean-up steps.
         self.cancellation = 0  # The number of the record that says that the job is cancelled.
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
@@ -99,12 +101,16 @@ class Past:
             if item.kind == "step":
                 self.last_step = item.number
             elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
-                self.older_messages.append(key)
+                self.unclaimed.append(key)
+            elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
+                self.unclaimed.append(key)
+                self.inherited += 1
         elif decision.kind != TOOK_OVER:
             self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
         elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
             taken = replace(event, number=item.number, began=item.began)
             self.saved[self._key_of(decision.of)] = taken
+            self.origins[item.number] = self.origins.get(event.number, event.number)
 
     def was_saved(self, number: int) -> bool:
         """By this attempt, as the thing of that number; 0: it is none. Returns whether others had

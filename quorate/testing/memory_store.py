@@ -15,7 +15,7 @@ from .. import payloads
 from ..durable import names
 from ..durable.names import Name
 from ..durable.store import Patience, Said, Store
-from ..wire.durable import MoveAnswer, StepsAnswer, StepView, size_fault
+from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
 from .memory_mailbox import MOVES, Mailbox, MemoryMailbox
 
@@ -63,6 +63,7 @@ class MemoryStore(Store):
         self.answers: dict[bytes, Raw] = {}  # in advance, by the name of the question
         self.mailbox: Mailbox = MemoryMailbox()
         self._heard: dict[str, int] = {}
+        self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped = 0.0
         self._due: dict[int, float] = {}  # by number, when sleeps and pauses end
         self._listeners: list[Callable[[], None]] = []
@@ -169,7 +170,7 @@ class MemoryStore(Store):
         if said.kind == "leave":
             return self._leave(said)
         if said.kind in MOVES:
-            return self.mailbox.apply(said)
+            return self._give_back(said) if said.known else self.mailbox.apply(said)
         if said.kind in ("wait", "receive"):
             self._open(said)
         elif said.kind == "missed":
@@ -179,7 +180,7 @@ class MemoryStore(Store):
             self._end(found[0], "missed")
             return MoveAnswer(number=len(self.ended))
         elif said.kind == "again":
-            self.ended, self.waiting, self.renewed_with = [], [], said.value
+            self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], said.value
             self.restarts += 1
         elif said.kind == "close":
             self.waiting = [item for item in self.waiting if item.number != said.wait]
@@ -197,6 +198,18 @@ class MemoryStore(Store):
                 return MoveAnswer(seconds=pause, number=number)
             return MoveAnswer(number=number)
         return MoveAnswer()
+
+    def _give_back(self, said: Said) -> MoveAnswer:
+        self._unclaimed.add(said.known)
+        return MoveAnswer()
+
+    def take_unclaimed(self) -> list[StepView]:
+        """The events that only cancelled waits have got, as the first records of the next round."""
+        numbers, self._unclaimed = sorted(self._unclaimed), set()
+        return [
+            replace(self.ended[old - 1], name=[UNCLAIMED_EVENT, new], number=new, began=0)
+            for new, old in enumerate(numbers, 1)
+        ]
 
     def _leave(self, said: Said) -> MoveAnswer:
         if said.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):

@@ -322,6 +322,7 @@ class EagerStore(MemoryStore):
     def after(cls, store: MemoryStore) -> Self:
         """For a function that begins again."""
         made = cls()
+        made.ended = store.take_unclaimed()
         for event in store.unread:
             made.send(event.name, event.payload)
         return made

@@ -20,6 +20,8 @@ MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
+# The first part of the name of an event that only a cancelled wait had got before `BeginAgain`.
+UNCLAIMED_EVENT = "(unclaimed event)"
 ONLY_DEAD_FROM_STEP = (
     "only a dead letter can be retried from a step: `quorate jobs clone ID --from STEP` has a copy "
     "of this job begin there"
@@ -64,6 +66,8 @@ class Move(Request):
     `receive` is a `wait` for a message whose topic is among `events`. `reply` and `reject` answer
     the message whose id is `wait`, with `value`, and `give_back` makes it unread again if this
     attempt ends the job or begins again; with the id 0 it withdraws earlier `give_back` moves.
+    With `known`, `give_back` is about the event in the record of that number: if this attempt
+    begins again, the record is kept under the name `["(unclaimed event)", N]`.
     `publish` sets the state that `events` names to `value`. After `close_mailbox` messages are
     refused."""
 

@@ -88,7 +88,7 @@ def mailbox(state: State, m: Move) -> c.Command:
         receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (MAILBOX + topic,)))
         moves: list[Says] = [
             Reply(*who, message_id, b"1" * (1 + m.d), m.d == 7), Publish(*who, topic, b"1" * m.a),
-            CloseMailbox(*who), GiveBack(*who, message_id), *[receive] * 4,
+            CloseMailbox(*who), GiveBack(*who, message_id, m.d % 3 * (m.a % 2)), *[receive] * 4,
         ]  # fmt: skip
         return AdvanceFunctions(0, [moves[m.c % len(moves)]])
     key = f"message{m.d}" if m.c % 3 == 0 else ""

@@ -22,6 +22,8 @@ from cluster.machine.commands import (
     PostponeJobs,
     RemoveWorker,
 )
+from cluster.machine.durable.cancelling import has_clean_up
+from cluster.machine.jobs.ending.unfinished import DEADLINE_TEXT
 from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
 from cluster.machine.levels import COMMAND_LEVELS, CORRECTIONS, HOLDS
 from cluster.machine.tables import Job
@@ -119,7 +121,7 @@ class Verdicts:
             retry_at_ms = self._retry_at_ms(job, now_ms, error.retry_after_ms)
         outcome = "timeout" if error.error_type == "timeout" else "failed"
         if job is not None and outcome == "timeout" and _ends_at_deadline(job):
-            retry_at_ms, message = 0, "total_timeout_seconds passed"
+            retry_at_ms, message = 0, DEADLINE_TEXT
         return JobFailure(
             error.job_id, error.attempt, error.error_type, message,
             retry_at_ms, error.log or "", outcome,
@@ -137,7 +139,9 @@ class Verdicts:
         )
         retry_at_ms = now_ms + max(delay_ms if after_ms is None else after_ms, 1)
         deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
-        return 0 if deadline_ms and retry_at_ms >= deadline_ms else retry_at_ms
+        # For a function with clean-up steps the machine has to see that the deadline is the cause.
+        is_late = 0 < deadline_ms <= retry_at_ms and not has_clean_up(self._raft.state, job.id)
+        return 0 if is_late else retry_at_ms
 
 
 def _ends_at_deadline(job: Job) -> bool:

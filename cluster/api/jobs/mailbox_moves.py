@@ -36,7 +36,7 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Sa
     if move.kind == "close_mailbox":
         return CloseMailbox(*who)
     if move.kind == "give_back":
-        return GiveBack(*who, move.wait)
+        return GiveBack(*who, move.wait, move.known)
     if move.kind == "receive":
         topics = tuple(MAILBOX + name for name in _names(move))
         due_ms = now_ms + ms(move.seconds) if ms(move.seconds) else 0

@@ -20,6 +20,7 @@ from cluster.machine.durable.records import (
     Call,
     Close,
     Function,
+    GiveBack,
     Leave,
     MailboxMove,
     Renew,
@@ -27,7 +28,7 @@ from cluster.machine.durable.records import (
     Says,
     Wait,
 )
-from cluster.machine.durable.renewing import renew
+from cluster.machine.durable.renewing import note_unclaimed, renew
 from cluster.machine.durable.repeating import begin
 from cluster.machine.durable.table import Functions
 from cluster.machine.durable.waking import functions, next_event, take_event
@@ -88,6 +89,8 @@ def _advance(
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # nearly all
         code = _save(state, table, job, row, move)
+    elif isinstance(move, GiveBack) and move.record and state.level >= ISOLATION:
+        code = note_unclaimed(row, job.attempt, move.record)
     elif isinstance(move, MailboxMove):
         code = delivery.apply_move(state, job, move, effects)
         if not code:

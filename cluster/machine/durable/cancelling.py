@@ -7,15 +7,11 @@ function like the end of a wait. The job ends when the function reports that it 
 
 from __future__ import annotations
 
-import msgspec
-
-from cluster.machine.durable.records import CANCELLED, Record
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.unfinished import due_now
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from quorate.wire.durable import CANCELLATION_NAME
 
 # A second cancellation ends the clean-up only after this time, because clients repeat requests.
 FORCE_AFTER_MS = 30_000
@@ -30,6 +26,11 @@ def cleans_up(state: State, job_id: int) -> bool:
     return earlier is None or state.now_ms - earlier.at_ms < FORCE_AFTER_MS
 
 
+def has_clean_up(state: State, job_id: int) -> bool:
+    row = state.tables.functions.find(job_id)
+    return row is not None and row.has_clean_up()
+
+
 def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> bool:
     """Returns False, with nothing changed, if the job has to be cancelled at once instead."""
     if not cleans_up(state, job.id):
@@ -38,8 +39,7 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
     row = table.by_job[job.id]
     if row.cancellation() is not None:
         return True
-    value, began = msgspec.json.encode(reason), len(row.records)
-    table.add(row, Record(CANCELLATION_NAME, CANCELLED, value, began, state.now_ms, 0, job.attempt))
+    table.add(row, row.new_cancellation(reason, state.now_ms, job.attempt))
     if job.state == lifecycle.RUNNING:
         effects.functions_told.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RETRYING:

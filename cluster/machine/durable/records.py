@@ -7,20 +7,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Protocol, SupportsBytes
 
-from msgspec import Meta, Struct, msgpack
+from msgspec import Meta, Struct, json, msgpack
 
 from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup
 from cluster.machine.jobs.notes import NoteText
 from cluster.plan import Count, Id, Ms
+from quorate.wire.durable import CANCELLATION_NAME
 
 # How something ended. SLEPT: at `at_ms`, which may be ahead. HEARD: by an `event`. MISSED: nothing
 # came in time. ENDED: the job that was waited for, which has completed. BROKEN: it has not. ANSWER:
 # to a question, and whose stands as `event`. SILENCE: nobody answered in time.
 COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
 # From feature level 12 on; see `cancelling.py`. CLEAN_UP: the function has steps to run when it is
-# cancelled. CANCELLED: it was cancelled, for the reason in `value`.
+# cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was the
+# cause, `heard` is that timeout in milliseconds.
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
@@ -123,6 +125,10 @@ class Function(Struct, array_like=True, gc=False):
     def cancellation(self) -> Record | None:
         return next((record for record in self.records if record.kind == CANCELLED), None)
 
+    def new_cancellation(self, reason: str, now_ms: int, attempt: int) -> Record:
+        value = json.encode(reason)
+        return Record(CANCELLATION_NAME, CANCELLED, value, len(self.records), now_ms, 0, attempt)
+
 
 class _Move(Struct, array_like=True, frozen=True, gc=False):
     """What an attempt says, numbered from 1 on: what is repeated is booked once."""
@@ -201,9 +207,11 @@ class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
 
 class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
     """The receive that got this message was cancelled, and no later one has taken it over. The id
-    0 withdraws the earlier moves of this kind."""
+    0 withdraws the earlier moves of this kind. With `record`, the move is about a named event
+    instead: only a cancelled wait has got the event in the record of this number."""
 
     message_id: Id
+    record: Count = 0
 
 
 MailboxMove = Reply | Publish | CloseMailbox | GiveBack

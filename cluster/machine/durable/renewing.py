@@ -2,15 +2,50 @@
 
 from __future__ import annotations
 
+from msgspec import json
+from msgspec.structs import replace
+
 from cluster.machine.base.steps import at_once
 from cluster.machine.durable.calling import cancel_calls
-from cluster.machine.durable.records import Function
+from cluster.machine.durable.records import HEARD, Function, Record
 from cluster.machine.durable.waking import functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.unfinished import step_aside
 from cluster.machine.mailboxes import delivery
+from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.results import Rejected
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from quorate.wire.durable import UNCLAIMED_EVENT
+
+# In `Function.heard`, before the number of a record. The value is the attempt that gave the event
+# back. No name of an event has this character.
+UNCLAIMED = "\t"
+
+
+def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
+    """Only a cancelled wait has got the event in the record of this number."""
+    record = row.records[number - 1] if number <= len(row.records) else None
+    if record is None or record.kind != HEARD or record.event.startswith(MAILBOX):
+        return Rejected.NOT_READY
+    row.heard = {**(row.heard or {}), f"{UNCLAIMED}{number}": attempt}
+    return 0
+
+
+def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
+    """The events that this attempt has given back, as the first records of the next round. There
+    the function's next wait for such an event takes it over. What earlier attempts have given back
+    does not count, because a replay may have gone another way."""
+    heard = row.heard or {}
+    noted = {int(key[1:]): by for key, by in heard.items() if key.startswith(UNCLAIMED)}
+    if not noted:
+        return ()
+    row.heard = {key: value for key, value in heard.items() if not key.startswith(UNCLAIMED)}
+    records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
+    return tuple(
+        replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
+        for number, record in enumerate(records, 1)
+    )
 
 
 def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
@@ -20,7 +55,7 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     state.tables.callers.let_go(job.id)
     table.by_job[job.id] = row
     table.close_all(job.id)
-    table.put_records(row, ())
+    table.put_records(row, _take_unclaimed(row, job.attempt))
     delivery.begin_again(state, job)
     row.restarts, row.away = row.restarts + 1, 0
     job.payload, job.failures = payload, 0

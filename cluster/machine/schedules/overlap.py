@@ -16,9 +16,11 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.commands import JobChanges
+from cluster.machine.durable.cancelling import begin_clean_up, has_clean_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.holding import end_run
+from cluster.machine.jobs.ending.unfinished import cancelled_for
 from cluster.machine.jobs.moves import cancel_one, extra_of
 from cluster.machine.levels import HOLDS
 from cluster.machine.schedules.chronicle import note_outcome, record
@@ -126,13 +128,30 @@ def _stop_others(
     """Stop the other runs, with one event for all, so that a thousand runs do not push out other
     events."""
     runs = state.tables.runs.get(offer.row.id, {})
-    stopped = [job_id for job_id in sorted(runs) if stop(state, job_id, effects)]
+    stopped = [
+        job_id
+        for job_id in sorted(runs)
+        if (_clean_up if _has_clean_up(state, job_id) else stop)(state, job_id, effects)
+    ]
     if stopped:
         record(
             state, offer.row, effects, "cancelled_other",
             nominal_ms=offer.nominal_ms, count=len(stopped), reason=reason, job_id=stopped[0],
         )  # fmt: skip
     _book_ends(state)
+
+
+def _has_clean_up(state: State, job_id: int) -> bool:
+    return job_id in state.tables.jobs and has_clean_up(state, job_id)
+
+
+def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
+    """The run is a function that ends after its clean-up steps, which no later occurrence cuts
+    short. False: it was cancelled before."""
+    job = state.own(job_id)
+    if job is None or cancelled_for(state, job) is not None:
+        return False
+    return begin_clean_up(state, job, REPLACED_TEXT, effects)
 
 
 def _terminate(state: State, job_id: int, effects: Effects) -> bool:

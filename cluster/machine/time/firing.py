@@ -16,6 +16,7 @@ from cluster.machine.durable.waking import forget_event
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.unfinished import DEADLINE_TEXT, clean_up_after_deadline, due_now
 from cluster.machine.jobs.keys.unique import forget_keys
 from cluster.machine.jobs.moves import end_waiting
 from cluster.machine.locks import PREFIX as LOCK
@@ -159,7 +160,10 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
             continue  # named twice: by its own timer and by that of the block it was in
         job.extra.deadline_timer = None
         if job.state in EXPIRED:
-            end_waiting(state, job, "deadline", "total_timeout_seconds passed", effects)
+            if not clean_up_after_deadline(state, job):
+                end_waiting(state, job, "deadline", DEADLINE_TEXT, effects)
+            elif job.state == lifecycle.RETRYING:
+                due_now(state, job, effects)
         elif job.state == lifecycle.RUNNING:
             # Without its timer it counts as overdue, so that a new leader finds it.
             state.timers.release(job)

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from cluster.machine.base.levels import ISOLATION
-from quorate import BeginAgain, Client, Context, NonRetryable, Scheduler, SyncContext, Worker
+from cluster.machine.schedules.overlap import REPLACED_TEXT
+from quorate import BeginAgain, Client, Context, NonRetryable, Retry, Scheduler, SyncContext, Worker
 from quorate.durable import clean_up
 from quorate.testing import local_node, simulated
 
@@ -226,6 +227,79 @@ async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> Non
         await world.settle()
     assert [each.status for each in world.jobs] == ["failed", "cancelled"]
     assert done == ["mended"]
+
+
+@pytest.mark.parametrize("max_retries", [0, 3])
+@pytest.mark.parametrize(
+    ("task", "where"),
+    [
+        *(("with_finally", where) for where in ("step", "thread", "event", "sleep")),
+        ("with_except", "step"),
+        ("plain", "sleep"),
+        ("plain", "thread"),
+    ],
+)
+async def test_clean_up_runs_when_the_total_timeout_passes(
+    task: str, where: str, max_retries: int
+) -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit(task, where, total_timeout="5m", max_retries=max_retries)
+        await world.settle("1d")
+        view = await job.job()
+        assert (view.status, view.total_timeout_seconds) == ("failed", 300)
+        await app.client.jobs.retry(job.id)  # It must not ship what it has refunded.
+        await world.settle("1d")
+    assert done == CLEAN_UP
+    assert [(each.status, each.error_type) for each in world.jobs] == [("failed", "deadline")] * 2
+    assert "clean-up steps of the function have run" in str(world.jobs[0].error_message)
+
+
+async def test_clean_up_runs_when_the_total_timeout_leaves_no_time_for_a_retry() -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        retry = Retry(strategy="fixed", base_seconds=600, max_seconds=600, jitter=False)
+        options: dict[str, Any] = {"timeout": "5m", "total_timeout": "6m", "max_retries": 1}
+        await app.submit("with_finally", "step", retry=retry, **options)
+        await world.settle("1d")
+    assert done == CLEAN_UP
+    assert [each.error_type for each in world.jobs] == ["deadline"]
+
+
+async def test_the_total_timeout_does_not_cut_the_clean_up_of_a_cancelled_job_short() -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        job = await app.submit("with_finally", "sleep", total_timeout="20m")
+        await world.run("10m")
+        await job.cancel()
+        await world.settle("1d")
+    assert done == CLEAN_UP
+    assert [each.status for each in world.jobs] == ["cancelled"]
+
+
+@pytest.mark.parametrize("where", ["step", "sleep"])
+@pytest.mark.parametrize("overlap", ["cancel_other", "terminate_other"])
+async def test_a_run_that_its_schedule_replaces_cleans_up(overlap: Any, where: str) -> None:
+    done: list[str] = []
+    app = booking(done)
+    async with simulated(app, nodes=1) as world:
+        schedules = app.client.schedules
+        await schedules.put("trip", "with_finally", payload=where, every="300d", overlap=overlap)
+        for _ in range(2):
+            await schedules.trigger("trip", overlap=overlap)
+            await world.run("10m")
+        if overlap == "cancel_other":
+            await schedules.trigger("trip", overlap=overlap)  # The clean-up goes on.
+        await world.run("1h" if where == "sleep" else "51m")
+    if overlap == "cancel_other":
+        assert done == [*CLEAN_UP, "reserve"]
+    else:
+        assert sorted(done[:3]) == ["release", "reserve", "reserve"] and "refund" in done
+    cancelled = [each for each in world.jobs if each.status == "cancelled"]
+    assert [each.error_message for each in cancelled] == [REPLACED_TEXT]
 
 
 async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> None:

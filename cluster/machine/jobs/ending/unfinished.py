@@ -30,6 +30,11 @@ ATTEMPTS_KEPT_MAX = 50
 LOG_CHARACTERS_KEPT_MAX = 65_536  # a job, all its attempts
 ENDED_AT_ONCE = 500  # others may run before the next ones
 LOSSES_MAX = 20  # that are no failures of a job; it may be what takes workers down
+DEADLINE_TEXT = "total_timeout_seconds passed"
+CLEANED_UP_TEXT = (
+    f"{DEADLINE_TEXT}, and the clean-up steps of the function have run. A retry would only repeat "
+    "this error, so submit the job again or retry it from a step"
+)
 
 RELEASE = lifecycle.transitions("release")
 RETRY = lifecycle.transitions("retry")
@@ -103,10 +108,15 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
         _end_as_asked(state, job, failure.error_message, failure.log, effects)
         return
     if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
-        _end_as_asked(state, job, reason or "cancelled", failure.log, effects)
+        _end_cleaned_up(state, job, reason, failure.log, effects)
+        return
+    retry_at_ms = max(failure.retry_at_ms, state.now_ms)
+    is_late = _is_past_deadline(job, retry_at_ms) or failure.error_message == DEADLINE_TEXT
+    # A function that has raised an error has run its `finally` blocks on the way out.
+    if is_late and failure.outcome != "failed" and clean_up_after_deadline(state, job):
+        _come_back(state, job, state.now_ms, effects)
         return
     job.failures += 1
-    retry_at_ms = max(failure.retry_at_ms, state.now_ms)
     if not failure.retry_at_ms or _is_past_deadline(job, retry_at_ms):
         finished = Finished(
             job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
@@ -123,6 +133,33 @@ def cancelled_for(state: State, job: Job) -> str | None:
     row = state.tables.functions.find(job.id)
     record = None if row is None else row.cancellation()
     return None if record is None else msgspec.json.decode(bytes(record.value), type=str)
+
+
+def clean_up_after_deadline(state: State, job: Job) -> bool:
+    """The total timeout of a job that no worker runs is over. If its function has clean-up steps,
+    it is cancelled and loses its deadline, and the caller lets it run. Returns whether it has."""
+    table, extra = state.tables.functions, job.extra
+    row = table.find(job.id)
+    if row is None or extra is None or not extra.deadline_ms or not row.has_clean_up():
+        return False
+    if row.cancellation() is None:
+        record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
+        timeout_ms = max(extra.deadline_ms - job.created_ms, 1)
+        table.add(row, msgspec.structs.replace(record, heard=timeout_ms))
+    if extra.deadline_timer is not None:
+        state.timers.drop(extra.deadline_timer)
+    extra.deadline_ms, extra.deadline_timer = 0, None
+    return True
+
+
+def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effects) -> None:
+    """The job ends as it would have without clean-up steps."""
+    record = state.tables.functions.by_job[job.id].cancellation()
+    if record is None or not record.heard:
+        _end_as_asked(state, job, reason or "cancelled", log, effects)
+        return
+    extra_of(job).deadline_ms = job.created_ms + record.heard
+    state.bury(job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects)
 
 
 def came_further(state: State, job: Job) -> bool:
@@ -279,7 +316,8 @@ def _end_unfailed(
         _end_as_asked(state, job, "", "", effects)
         return
     if _is_past_deadline(job, latest_ms or run_at_ms):
-        finished = Finished(job, state.now_ms, None, "deadline", "total_timeout_seconds passed")
-        state.bury(job, finished, effects)
-        return
+        if not clean_up_after_deadline(state, job):
+            state.bury(job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects)
+            return
+        run_at_ms = state.now_ms
     _come_back(state, job, run_at_ms, effects)
