@@ -41,6 +41,7 @@ R = TypeVar("R")
 # After what else than an exception a job runs again, as long as it has retries: its timeout, the
 # end of its process, and the end of its worker, which hands it back.
 INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
+NO_TIMEOUT_SECONDS = 10 * 31_536_000.0  # A job with this timeout leaves the limit to its worker.
 
 
 class Task(Undoable, Generic[R]):
@@ -71,6 +72,7 @@ class Task(Undoable, Generic[R]):
         self.runs_in = runs_in or {}
         self.outbox: Any = None  # of `with_options`
         self.repeats: Collection[str] = INTERRUPTIONS
+        self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self._signature: Signature | None = None
         self._converter: Callable[[Any], R] | None = None
         self.__doc__ = function.__doc__

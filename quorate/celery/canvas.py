@@ -1,14 +1,15 @@
-"""Signatures: tasks with arguments that can be kept, sent and put together.
+"""Signatures: task calls that can be stored, sent and combined into chains, groups and chords.
 
-All of them are mappings, so a task may get one as an argument, and `signature(...)` makes it one
-again. How they run is in `graph.py` (in the cluster) and `local.py` (here).
+Every signature is a dict, so a task can receive one as an argument and restore it with
+`signature(...)`. `plans.py` reduces a canvas to a list of steps, which `graph.py` sends to the
+cluster and `local.py` runs eagerly.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from .utils import uuid
 
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
     from .app.task import Task
 
 MAP, STARMAP = "celery.map", "celery.starmap"
+LINKS = ("link", "link_error")
+FIXED = "fixed"  # This field marks a group that stays a group even if it has fewer than two tasks.
+NO_STAMPS = (
+    "Stamping is not supported. Pass headers={...} to give a task metadata. To cancel related "
+    "tasks together, send them with tags=[...] and call app.scheduler.client.jobs.cancel_many()."
+)
 
 
 class Signature(dict[str, Any]):
@@ -80,22 +87,36 @@ class Signature(dict[str, Any]):
     # -- changing it -------------------------------------------------------------------------------
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
-        """A copy; `args` come before its own, as when it is called with them."""
+        """Returns a copy. `args` are put before the signature's own arguments."""
         copy: Self = type_of(self).restored(self, self._app)
         if not self.immutable:
             copy.args = (*(args or ()), *self.args)
-            copy.kwargs = {**self.kwargs, **(kwargs or {})}
-        copy.options = {**self.options, **options}
+            copy.kwargs.update(kwargs or {})
+        copy.options.update(options)
         return copy
 
     partial = clone
 
+    def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
+        """Returns a copy with other arguments or options."""
+        copy = self.clone()
+        given = {"args": args, "kwargs": kwargs, "options": options}
+        copy.update({name: value for name, value in given.items() if value is not None})
+        return copy
+
+    @classmethod
+    def from_dict(cls, fields: Mapping[str, Any], app: Celery | None = None) -> Any:
+        return type_of(fields).restored(fields, app)
+
     @classmethod
     def restored(cls, fields: Mapping[str, Any], app: Celery | None) -> Self:
+        """Builds a signature that shares no list or dict of options with `fields`."""
         copy = cls.__new__(cls)
-        dict.__init__(copy, fields)
+        dict.__init__(copy, {"args": (), "subtask_type": None, "immutable": False, **fields})
         copy._app = app
-        copy["kwargs"], copy["options"] = dict(copy["kwargs"]), dict(copy["options"])
+        copy.kwargs, copy.options = dict(copy.get("kwargs", ())), dict(copy.get("options", ()))
+        for name in copy.options.keys() & LINKS:
+            copy.options[name] = listed(copy.options[name])
         return copy
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
@@ -117,7 +138,7 @@ class Signature(dict[str, Any]):
         return self._linked("link_error", errback)
 
     def _linked(self, name: str, callback: Any) -> Any:
-        known = self.options.setdefault(name, [])
+        known = self.options[name] = listed(self.options.get(name))
         if callback not in known:
             known.append(callback)
         return callback
@@ -125,6 +146,12 @@ class Signature(dict[str, Any]):
     def on_error(self, errback: Any) -> Self:
         self.link_error(errback)
         return self
+
+    def stamp(self, *args: Any, **headers: Any) -> NoReturn:
+        raise NotImplementedError(NO_STAMPS)
+
+    def __invert__(self) -> Any:
+        return self.apply_async().get()
 
     def __or__(self, other: Any) -> Any:
         if not isinstance(other, Signature):
@@ -145,12 +172,16 @@ class Signature(dict[str, Any]):
         return self.apply_async(args, kwargs)
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Sends it; options win over its own."""
+        """Sends the signature. These options override its own."""
         from .graph import send
 
+        given = {name: value for name, value in options.items() if value is not None}
+        if self.kind is None and self.task in self.app.tasks:  # The task may override apply_async.
+            call = self.clone(args, kwargs, **given)
+            return call.type.apply_async(call.args, call.kwargs, **call.options)
         if self.app.conf.task_always_eager:
-            return self.apply(args, kwargs, **options)
-        return send(self.clone(args, kwargs, **options))
+            return self.apply(args, kwargs, **given)
+        return send(self.clone(args, kwargs, **given))
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Runs it here and now, as workers would."""
@@ -161,9 +192,14 @@ class Signature(dict[str, Any]):
         return run_canvas(self.clone(args, kwargs, **options), bool(throws))
 
     def freeze(self, _id: str | None = None, **more: Any) -> Any:
-        """Gives it its id before it is sent."""
-        task_id = self.options.setdefault("task_id", _id or uuid())
-        return self.app.AsyncResult(task_id)
+        """Assigns the task ids before anything is sent, and returns the future result."""
+        from .plans import plan_of, result_of
+
+        self._assign_ids(_id)
+        return result_of(plan_of(self), self.app)
+
+    def _assign_ids(self, wanted: str | None) -> None:
+        self.options["task_id"] = self.id or wanted or uuid()
 
     def __deepcopy__(self, memo: Any) -> Self:
         return self.clone()
@@ -185,17 +221,94 @@ def _links(node: Signature) -> tuple[Any, ...]:
     return tuple(node.tasks) if isinstance(node, chain) and not node.options else (node,)
 
 
+def listed(links: Any) -> list[Any]:
+    """Options such as `link` take one signature or several."""
+    if not links:
+        return []
+    return list(links) if isinstance(links, (list, tuple)) else [links]
+
+
+class LazyHeader(list[Signature]):
+    """A chord header given as a generator. Its first tasks can run while it is still producing."""
+
+    def __init__(self, source: Iterator[Signature]) -> None:
+        super().__init__()
+        self._source = source
+
+    def __iter__(self) -> Iterator[Signature]:
+        position = 0
+        while True:
+            if position == super().__len__():
+                if (member := next(self._source, None)) is None:
+                    return
+                self.append(member)
+            yield super().__getitem__(position)
+            position += 1
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __getitem__(self, index: Any) -> Any:
+        return [*self][index]
+
+    def __repr__(self) -> str:
+        return repr([*self])
+
+
+def _members(tasks: tuple[Any, ...], app: Celery | None) -> list[Signature]:
+    """Accepts `group(a, b)` as well as `group([a, b])`."""
+    several = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Mapping) else tasks
+    return [signature(each, app=app) for each in several]
+
+
 class _Several(Signature):
-    """One made of others."""
+    """A signature that is made of other signatures."""
+
+    @classmethod
+    def restored(cls, fields: Mapping[str, Any], app: Celery | None) -> Self:
+        copy = super().restored(fields, app)
+        parts = copy.kwargs
+        if "header" in parts and "tasks" not in parts:  # A chord that Celery has serialised.
+            header = parts.pop("header")
+            parts["tasks"] = header["kwargs"]["tasks"] if isinstance(header, Mapping) else header
+            parts.update(parts.pop("kwargs", {}))
+        if isinstance(tasks := parts["tasks"], LazyHeader):
+            parts["tasks"] = LazyHeader(each.clone() for each in tasks)
+        else:
+            parts["tasks"] = [maybe_signature(each, app, clone=True) for each in tasks]
+        if "body" in parts and cls.kind == "chord":
+            parts["body"] = maybe_signature(parts["body"], app, clone=True)
+        return copy
+
+    @property
+    def app(self) -> Celery:
+        """Unless it was given, the application of the first task."""
+        if self._app is None and not isinstance(self.tasks, LazyHeader) and self.tasks:
+            return self.tasks[0].app
+        return super().app
 
     @property
     def tasks(self) -> list[Signature]:
-        return [signature(each, app=self._app) for each in self.kwargs["tasks"]]
+        tasks: list[Signature] = self.kwargs["tasks"]
+        return tasks
+
+    @tasks.setter
+    def tasks(self, tasks: Iterable[Any]) -> None:
+        self.kwargs["tasks"] = _members((tasks,), self._app)
+
+    def _assign_member_ids(self, wanted_last: str | None = None) -> None:
+        """Members are copied first, because one signature may occur several times."""
+        self.tasks = [each.clone() for each in self.tasks]
+        for each in reversed(self.tasks):
+            each._assign_ids(wanted_last)
+            if not is_empty(each):
+                wanted_last = None
 
     @property
     def given(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """What it was called with, for its first tasks."""
-        kwargs = {name: v for name, v in self.kwargs.items() if name not in ("tasks", "body")}
+        parts = ("tasks", "body") if self.kind == "chord" else ("tasks",)
+        kwargs = {name: v for name, v in self.kwargs.items() if name not in parts}
         return tuple(self.args), kwargs
 
     def __len__(self) -> int:
@@ -205,15 +318,23 @@ class _Several(Signature):
         return True
 
 
+def is_empty(node: Signature) -> bool:
+    return isinstance(node, (chain, group)) and all(map(is_empty, node.tasks))
+
+
 class chain(_Several):
-    """One task after the other; each gets what the one before it has returned."""
+    """Runs tasks one after the other. Each task gets the result of the previous one."""
 
     kind = "chain"
 
     def __init__(self, *tasks: Any, app: Celery | None = None, **options: Any) -> None:
-        several = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Signature) else tasks
-        made = [signature(each, app=app) for each in several]
-        super().__init__("celery.chain", (), {"tasks": made}, options, app=app)
+        super().__init__("celery.chain", (), {"tasks": _members(tasks, app)}, options, app=app)
+
+    def _assign_ids(self, wanted: str | None) -> None:
+        """A chain has the id of its last task."""
+        self._assign_member_ids(self.id or wanted)
+        ids = [each.id for each in self.tasks if not is_empty(each)]
+        super()._assign_ids(ids[-1] if ids else wanted)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.apply_async(args, kwargs)
@@ -229,22 +350,42 @@ class group(_Several):
     kind = "group"
 
     def __init__(self, *tasks: Any, app: Celery | None = None, **options: Any) -> None:
-        several = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Signature) else tasks
-        made = [signature(each, app=app) for each in several]
-        super().__init__("celery.group", (), {"tasks": made}, options, app=app)
+        super().__init__("celery.group", (), {"tasks": _members(tasks, app)}, options, app=app)
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self.apply_async(args, kwargs)
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        return self.apply_async(args, **options)
+
+    def __or__(self, other: Any) -> Any:
+        if not isinstance(other, Signature):
+            return NotImplemented
+        return self if is_empty(other) else chord(self, other, app=self._app)
+
+    def _assign_ids(self, wanted: str | None) -> None:
+        self._assign_member_ids()
+        super()._assign_ids(wanted)
+
+    def set_immutable(self, immutable: bool) -> None:
+        for each in self.tasks:
+            each.set_immutable(immutable)
+
+    def link(self, callback: Any) -> Any:
+        """As in Celery, the callback follows the first task only and gets no result. Use a chord
+        to wait for all tasks."""
+        self.kwargs["tasks"][0] = first = self.tasks[0].clone()
+        return first.link(signature(callback).clone().set(immutable=True))
+
+    def link_error(self, errback: Any) -> Any:
+        """The errback is called once for each task that fails."""
+        return tuple(each.link_error(errback) for each in self.tasks)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.tasks)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
         """Lets its tasks begin one after the other, `step` seconds apart."""
-        for number, each in enumerate(tasks := self.tasks):
+        for number, each in enumerate(self.tasks):
             seconds = start + number * step
             each.set(countdown=seconds if stop is None else min(seconds, stop))
-        self.kwargs["tasks"] = tasks
         return self
 
     def __repr__(self) -> str:
@@ -260,37 +401,80 @@ class chord(_Several):
     def __init__(
         self, header: Any, body: Any = None, app: Celery | None = None, **options: Any
     ) -> None:
-        members = header.tasks if isinstance(header, group) else header
-        made = [signature(each, app=app) for each in members]
-        parts = {"tasks": made, "body": None if body is None else signature(body, app=app)}
+        members: list[Signature]
+        if isinstance(header, Generator):
+            members = LazyHeader(signature(each, app=app) for each in header)
+        else:
+            members = _header_members(header, app)
+        parts = {"tasks": members, "body": maybe_signature(body, app)}
         super().__init__("celery.chord", (), parts, options, app=app)
 
     @property
     def body(self) -> Signature | None:
-        body = self.kwargs["body"]
-        return None if body is None else signature(body, app=self._app)
+        body: Signature | None = self.kwargs["body"]
+        return body
+
+    @body.setter
+    def body(self, body: Any) -> None:
+        self.kwargs["body"] = maybe_signature(body, self._app)
+
+    def _assign_ids(self, wanted: str | None) -> None:
+        """A chord has the id of its body."""
+        self._assign_member_ids()
+        self.options.setdefault("header_id", uuid())
+        if self.body is not None:
+            self.body._assign_ids(self.id or wanted)
+            self.options["task_id"] = self.body.id
+
+    def set_immutable(self, immutable: bool) -> None:
+        for each in self.tasks:
+            each.set_immutable(immutable)
 
     def __call__(self, body: Any = None, **options: Any) -> Any:
         """Sends it, and gives the result of the body."""
         whole = self.clone(**options)
         if body is not None:
-            whole.kwargs["body"] = signature(body, app=self._app)
+            whole.body = body
         return whole.apply_async()
 
     def link(self, callback: Any) -> Any:
         return self._body().link(callback)
 
     def link_error(self, errback: Any) -> Any:
+        if self.app.conf.get("task_allow_error_cb_on_chord_header"):
+            for each in self.tasks:
+                each.link_error(errback)
         return self._body().link_error(errback)
 
     def _body(self) -> Signature:
-        body = self.kwargs["body"] = self.body
-        if body is None:
-            raise TypeError("this chord has no body yet: chord(header, body)")
-        return body
+        if self.body is None:
+            raise TypeError("This chord has no body yet. Write chord(header, body).")
+        return self.body
 
     def __repr__(self) -> str:
         return f"%{self.body!r} of {self.tasks!r}"
+
+
+def _header_members(header: Any, app: Celery | None) -> list[Signature]:
+    if not isinstance(header, Mapping):
+        return _members((header,), app)
+    node = signature(header, app=app)
+    if isinstance(node, chain) and all(map(_can_run_alone, node.tasks[1:])):
+        return [*node.tasks]  # Celery runs the tasks of such a header in parallel.
+    if isinstance(node, group) and not (node.options or any(node.given)):
+        return [*node.tasks]
+    return [node]
+
+
+def _can_run_alone(node: Signature) -> bool:
+    """Whether the task has all its arguments without the result of a previous task."""
+    try:
+        node.type.check_arguments(node.args, node.kwargs)
+    except TypeError:
+        return False
+    except KeyError:  # The task is not registered here.
+        return bool(node.immutable)
+    return True
 
 
 def xmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
@@ -313,6 +497,7 @@ class chunks(group):
         parts = iter(lambda: list(islice(items, n)), [])
         several = [xstarmap(task, part, app=app) for part in parts]
         super().__init__(several, app=app, **options)
+        self[FIXED] = True
 
     def group(self) -> Any:
         return group(self.tasks, app=self._app)
@@ -345,3 +530,4 @@ def maybe_signature(value: Any, app: Celery | None = None, clone: bool = False) 
 
 
 subtask = signature
+_chain = chain

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from .canvas import MAP
+from .ids import task_id_of
+from .records import Store
 from .serialization import decode
 
 if TYPE_CHECKING:
@@ -13,6 +15,7 @@ if TYPE_CHECKING:
     from .app import Celery
 
 INSTEAD = {
+    "revoke_by_stamped_headers": "tags=[...] and app.scheduler.client.jobs.cancel_many(tag=...)",
     "shutdown": "`quorate workers drain ID`",
     "broadcast": "quorate.Client",
     "pool_grow": "start another worker",
@@ -63,19 +66,19 @@ class Inspect:
 
     def _running_on(self, worker: WorkerView) -> list[dict[str, Any]]:
         client, thread = self._app.scheduler.sync_parts()
-        tasks = []
+        store, tasks = Store(self._app), []
         for job_id in thread.call(client.workers.get(worker.worker_id)).running_jobs:
             job = thread.call(client.jobs.get(job_id))
             if job.status != "running" or job.name not in _celery_tasks(worker):
                 continue
-            message = job.payload if isinstance(job.payload, dict) else {}
+            message = store.run(store.message_in(job))
             tasks.append(
                 {
-                    "id": message.get("id") or job_id,
+                    "id": task_id_of(message, job_id),
                     "name": job.name,
                     "type": job.name,
-                    "args": decode([*message.get("before", ()), *message.get("args", ())]),
-                    "kwargs": decode(message.get("kwargs", {})),
+                    "args": decode(message.all_args),
+                    "kwargs": decode(message.kwargs),
                     "hostname": worker.name,
                     "time_start": job.started_at.timestamp() if job.started_at else None,
                     "delivery_info": {"exchange": "", "routing_key": job.queue},

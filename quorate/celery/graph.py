@@ -1,227 +1,378 @@
-"""Sends signatures: a task or a plain group as jobs, everything else as one workflow, whose steps
-the cluster starts by itself.
+"""Sends tasks and canvases to the cluster.
 
-What a step hands on is a reference to its output, so a list of references is what a group hands on,
-and groups may stand in groups and chains at any depth.
+As in Celery, only the first step of a plan is submitted. Its message carries the remaining steps,
+and the worker that has run the task submits the next one. A task can therefore stop its chain,
+replace itself or add to its chord. Two kinds of internal jobs, which are in `builtin.py`, do what
+no task can: `celery.chord_unlock` waits for the header of a chord, and `celery.on_failure` handles
+a task that did not complete.
+
+A job that a worker submits depends on the job that the worker is running, and has a unique key. So
+the next step starts only once the previous one is stored as completed, and it is submitted once
+even if the previous job runs twice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import time
+import uuid as uuids
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from ..errors import Unavailable
-from ..wire.parsing.limits import STEPS_MAX
-from .canvas import Signature, chain, chord, group, signature
-from .exceptions import unreachable
-from .lookup import Place
-from .request import Message
+from ..errors import BatchRefused, QuorateError
+from ..outbox.submitting import submit_sync
+from ..requests import JobRequest
+from ..wire.parsing.limits import DEPENDENCIES_MAX
+from . import ids, plans, states
+from .canvas import LINKS, Signature, chain, chord, group, listed, signature
+from .exceptions import OperationalError
+from .plans import Plan
+from .records import Store
+from .request import (
+    ACCUMULATE,
+    CHORD_UNLOCK,
+    PROTOCOL,
+    Canvas,
+    Member,
+    Message,
+    Request,
+    current,
+)
 from .result import AsyncResult, GroupResult
-from .submission import request_of, submit
+from .serialization import decode
+from .submission import after_publish, internal_options, job_of, options_of, request_of
 from .utils import uuid
 
 if TYPE_CHECKING:
+    from ..context import Context
     from .app import Celery
 
-LINKS = ("link", "link_error")
-Wire = dict[str, Any]
+ADDED = -1  # The index of a member that `add_to_chord` has added.
+SLOW_SECONDS = 0.2  # Tasks from a generator are not held back for longer to fill a batch.
+RESEND_SECONDS = 90.0  # Longer than the minute after which a submission quota is renewed.
 
 
 def send(node: Signature) -> Any:
-    """Its result, or results."""
+    """Sends a task or a canvas and returns its result."""
     app = node.app
-    if isinstance(node, group) and not _has_links(node):
-        members = [_whole(each, node) for each in node.tasks]
-        if all(type(each) is Signature and not _has_links(each) for each in members):
-            return GroupResult(node.id or uuid(), _send_all(app, members), app=app)
-    if type(node) is Signature and not _has_links(node):
-        return _send_all(app, [node])[0]
-    return _Graph(app).send(node)
+    if isinstance(node, group) and (links := listed(node.options.pop("link", None))):
+        result = send(chord(node, group(links), app=app))  # The callbacks get all results.
+        return result.parent
+    if node.kind is None and not any(node.options.get(name) for name in LINKS):
+        plan = [node]
+    else:
+        plan = plans.plan_of(node)
+        _check(app, plan[1:] if plan and plans.is_lazy(plan[0]) else plan)
+    lineage: dict[str, Any] = {}
+    if (running := current()) is not None and running[1].id is not None:
+        lineage = {"parent_id": running[1].id, "root_id": running[1].root_id}
+    result = Sender(app).send(plan, lineage)
+    if isinstance(node, group) and len(result) == 1 and isinstance(result[0], GroupResult):
+        return result[0]
+    return result
 
 
-def _send_all(app: Celery, several: Iterable[Signature]) -> list[AsyncResult]:
-    messages: list[Message] = []
-    requests, outbox = [], None
-    for each in several:
-        messages.append(Message())
-        requests.append(request_of(app, each, messages[-1]))
-        outbox = each.options.get("outbox", outbox)
-    return submit(app, requests, messages, outbox)
+def _check(app: Celery, plan: Plan) -> None:
+    """Refuses bad options before anything is sent, also those of later steps and callbacks."""
+    is_plain = _is_plain(plan)
+    for task in plans.tasks_in(plan):
+        options = options_of(app, task)
+        links = [each for name in LINKS for each in listed(options.get(name))]
+        for name in ("outbox", "key"):
+            if options.get(name) is not None and (links or not is_plain):
+                raise TypeError(
+                    f"{task.task}: {name}= is not supported in a chain or chord or with callbacks. "
+                    "Give it to a single task that sends the canvas."
+                )
+        for each in links:
+            _check(app, plans.plan_of(signature(each)))
 
 
-def _has_links(node: Signature) -> bool:
-    return any(node.options.get(name) for name in LINKS)
+def _is_plain(plan: Plan) -> bool:
+    """Whether the plan is one task or a group of single tasks, which is submitted at once."""
+    if len(plan) != 1:
+        return False
+    return not isinstance(plan[0], group) or not any(isinstance(each, chain) for each in plan[0])
 
 
-def _whole(node: Signature, around: Signature) -> Signature:
-    """A member with what the whole was called with."""
-    args, kwargs = around.given  # type: ignore[attr-defined]
-    return node.clone(args, kwargs, **{**_shared(around), **node.options})
+class Sender:
+    """Collects the jobs that start a plan, and submits them in as few requests as possible."""
 
-
-class _End(msgspec.Struct):
-    """Of a part: the steps to wait for, what they hand on, and its result."""
-
-    ids: list[str]
-    output: Any
-    result: Any
-    is_group: bool = False
-
-
-class _Graph:
-    """The steps of one workflow, as they are made."""
+    tenant_prefix = ""
 
     def __init__(self, app: Celery) -> None:
-        self._app = app
-        self._steps: list[Wire] = []
-        self._results: list[tuple[AsyncResult, str, bool]] = []
-        self._callbacks: set[str] = set()  # steps that are no part of what was asked for
-        self._root = uuid()
+        self.app = app
+        self._batch: list[tuple[JobRequest, Message]] = []
+        self._outbox: Any = None
+        self._new_ids: set[str] = set()  # Nobody can have revoked these yet.
+        self._sent: list[tuple[AsyncResult, str | None]] = []  # Results and their job ids.
 
-    def send(self, node: Signature) -> Any:
-        end = self._add(node, None)
-        if len(self._steps) > STEPS_MAX:
+    @property
+    def store(self) -> Store:
+        return Store(self.app)
+
+    def send(self, plan: Plan, lineage: dict[str, Any], member: Member | None = None) -> Any:
+        """Submits the first step and returns the result of the last. `lineage` has options for the
+        first tasks, and `member` is the place in a chord that gets the result."""
+        start = len(self._sent)
+        is_plain = _is_plain(plan) and member is None
+        if is_plain and isinstance(plan[0], group) and plan[0].id is None:
+            plan[0].set(task_id=uuid())
+        elif not is_plain:
+            self._assign_ids(plan)
+        self._add(plan, lineage, member)
+        self._flush()
+        results = [result for result, _ in self._sent[start:]]
+        if not is_plain:
+            return plans.result_of(plan, self.app, {result.id: result for result in results})
+        if isinstance(plan[0], group):
+            return GroupResult(plan[0].id, results, app=self.app)
+        return results[0]
+
+    def _assign_ids(self, plan: Plan) -> None:
+        self._new_ids.update(plans.assign_ids(plan))
+
+    def _add(self, plan: Plan, lineage: dict[str, Any], member: Member | None) -> None:
+        if not plan:
+            return
+        step, *rest = plan
+        if not isinstance(step, group):
+            self._add_task(step, rest, lineage, member)
+        elif rest or member is not None:
+            self._add_chord(step, rest, lineage, member)
+        else:
+            for index, each in enumerate(step.tasks):
+                place = {"group_id": step.id, "group_index": index}
+                self._add(plans.steps_of(each), lineage | place, None)
+
+    def _add_task(
+        self, task: Signature, rest: Plan, lineage: dict[str, Any], member: Member | None
+    ) -> None:
+        if rest and "group_id" in lineage:  # The last task of a chain stands for it in a group.
+            lineage = dict(lineage)
+            place = {name: lineage.pop(name) for name in ("group_id", "group_index")}
+            if not isinstance(rest[-1], group):
+                rest[-1].set(**place)
+        task = task.clone(**{**lineage, **task.options})
+        message = self._message()
+        if rest or member is not None:
+            message.before = Canvas([*map(plans.stored, rest)], member=member)
+        if task.id is not None and task.id not in self._new_ids:
+            message.may_be_revoked = True
+            self._claim(task.task, str(task.id))
+        if task.options.get("outbox") is not None and self.store.client.has_outbox:
+            self._outbox = task.options["outbox"]
+        self._batch.append((request_of(self.app, task, message, self.tenant_prefix), message))
+
+    def _message(self) -> Message:
+        return Message()
+
+    def _claim(self, name: str, task_id: str) -> None:
+        """An id that names an earlier job needs a record, so that lookups find the new job."""
+        if task_id.isdecimal():
             raise ValueError(
-                f"{len(self._steps)} tasks that wait for each other are more than a workflow has "
-                f"steps ({STEPS_MAX}): put several calls into one task with chunks()"
+                f"{name}: a task_id that has only digits is not supported, because it could be the "
+                f"id of another job. Add a prefix, such as 'order-{task_id}'."
             )
-        client, thread = self._app.scheduler.sync_parts()
-        steps = self._steps or [{"id": "nothing", "wait_for": {"seconds": 0.001}}]
+        if ids.job_id_in(task_id) is not None:
+            store = self.store
+            store.run(store.write([task_id], {"state": states.PENDING}, key_days=30))
+
+    def _add_chord(
+        self, header: group, body: Plan, lineage: dict[str, Any], member: Member | None
+    ) -> None:
+        token, start, flushed_at = self._token(), len(self._sent), time.monotonic()
+        is_lazy, size, queue, last = plans.is_lazy(header), 0, None, None
+        for size, each in enumerate(header.tasks, 1):
+            steps = plans.steps_of(each)
+            if is_lazy:
+                _check(self.app, steps)
+                self._assign_ids(steps)
+            place = {"group_id": header.id, "group_index": size - 1}
+            self._add(steps, lineage | place, Member(token, size - 1))
+            queue, last = queue or self._queue_of(steps), steps[-1].id
+            if is_lazy and time.monotonic() - flushed_at > SLOW_SECONDS:
+                self._flush()
+                flushed_at = time.monotonic()
+        queue = queue or self._queue_of(body)
+        body = body or [accumulate(queue)]
+        if size == 0:
+            self._add(plans.called(body, ([],), {}, {}), lineage, member)
+            return
+        message = self._message()
+        message.protocol, message.queue, message.parent_id = PROTOCOL, queue, last
+        message.root_id = lineage.get("root_id") or next(plans.tasks_in([header, *body])).id
+        message.before = Canvas(
+            [*map(plans.stored, body)], member=member, joins=Member(token, size)
+        )
+        self._flush()
+        job_ids = [job_id for _, job_id in self._sent[start:] if job_id]
         try:
-            view = thread.call(client.workflows.submit(node.kind or "task", steps))
-        except Unavailable as error:
-            raise unreachable(error) from error
-        for result, step, is_body in self._results:
-            result.place = Place(view.id, step, is_body)
-        return end.result
+            self.add_unlock(message, job_ids)
+        except QuorateError:  # The body was refused, so the header must not go on without it.
+            self.store.run(self.store.client.jobs.cancel_many(job_ids))
+            raise
 
-    def _add(self, node: Signature, before: _End | None) -> _End:
-        begin = len(self._steps)
-        before = self._after_pause(node, before)
-        match node:
-            case chain():
-                end = self._add_chain(node, before)
-            case group():
-                end = self._add_group(node, before)
-            case chord():
-                end = self._add_chord(node, before)
-            case _:
-                end = self._add_task(node, before)
-        own = [
-            step
-            for step in self._steps[begin:]
-            if "name" in step and step["id"] not in self._callbacks
-        ]
-        for callback in _several(node.options.get("link")):
-            first = len(self._steps)
-            self._add(signature(callback, app=self._app), end)
-            self._callbacks |= {step["id"] for step in self._steps[first:]}
-        for errback in _several(node.options.get("link_error")):
-            for step in own:
-                self._add_errback(signature(errback, app=self._app), step)
-        return end
+    def add_unlock(self, message: Message, job_ids: list[str]) -> None:
+        """Submits a job that checks the header of a chord once these jobs have ended."""
+        options = internal_options(message.queue or "")
+        options["depends_on"] = job_ids[-DEPENDENCIES_MAX + 1 :] or None
+        self._batch.append((job_of(CHORD_UNLOCK, message, options, self.tenant_prefix), message))
+        self._flush()
 
-    def _after_pause(self, node: Signature, before: _End | None) -> _End | None:
-        """`countdown` and `eta` as a step of their own: jobs of a workflow begin in their turn.
-        Of a chord they are for its body."""
-        if isinstance(node, chord):
-            return before
-        countdown, eta = node.options.get("countdown"), node.options.get("eta")
-        if eta is not None and not countdown:
-            countdown = self._app.seconds_until(eta)
-        if not countdown or countdown <= 0:
-            return before
-        ids = [] if before is None else before.ids
-        step_id = self._step({"wait_for": {"seconds": float(countdown)}}, ids)
-        if before is None:
-            return _End([step_id], msgspec.UNSET, None)
-        return msgspec.structs.replace(before, ids=[step_id])
+    def _queue_of(self, plan: Plan) -> str:
+        """Internal jobs go to the queue of a task, because a worker is sure to serve that one."""
+        first = next(plans.tasks_in(plan), Signature(ACCUMULATE))
+        return str(options_of(self.app, first)["queue"])
 
-    def _step(self, fields: Wire, after: Iterable[Any]) -> str:
-        step_id = str(len(self._steps) + 1)
-        self._steps.append({**fields, "id": step_id, "after": list(after)})
-        return step_id
+    def _token(self) -> str:
+        return uuid()
 
-    def _add_task(self, node: Signature, before: _End | None) -> _End:
-        node = node.clone()
-        task_id = node.options.setdefault("task_id", uuid())
-        for name in ("countdown", "eta"):
-            node.options.pop(name, None)
-        message = Message(ignore_result=False)
-        if before is not None and before.output is not msgspec.UNSET and not node.immutable:
-            message.before = [before.output]
-        step_id = self._step_of(node, message, [] if before is None else before.ids)
-        parent = before.result if before is not None else None
-        result = AsyncResult(task_id, app=self._app, parent=parent)
-        if parent is not None and not before.is_group:  # type: ignore[union-attr]
-            parent.children.append(result)
-        self._results.append((result, step_id, before is not None and before.is_group))
-        return _End([step_id], {"$output": step_id}, result)
+    def _flush(self) -> None:
+        batch, self._batch = self._batch, []
+        handles = self._submit([request for request, _ in batch]) if batch else []
+        for (request, message), handle in zip(batch, handles, strict=True):
+            if request.name == CHORD_UNLOCK:
+                continue
+            job_id = None if self._outbox is not None else handle.id
+            sent = message
+            if job_id is not None and not handle.is_new:  # Another job has the unique key.
+                store = self.store
+                sent = store.run(store.message_in(store.run(store.client.jobs.get(job_id))))
+            task_id = ids.task_id_of(sent, job_id or "")
+            ignored = self.app.ignores(request.name, message) and not message.canvas.member
+            result = AsyncResult(task_id, app=self.app, job_id=job_id, ignored=ignored)
+            self._sent.append((result, job_id))
+            after_publish(request.name, message, task_id)
 
-    def _step_of(self, node: Signature, message: Message, after: Iterable[Any]) -> str:
-        node.options.setdefault("root_id", self._root)
-        if node.options.get("outbox") is not None:
-            raise TypeError("outbox= takes single tasks: let one of them send the chain or chord")
-        request = request_of(self._app, node, message, is_step=True)
-        return self._step(request.to_step(), after)
-
-    def _add_errback(self, errback: Signature, step: Wire) -> None:
-        """Runs if this very step fails."""
-        if type(errback) is not Signature:
-            raise TypeError(f"link_error takes a task, not {errback!r}: let that one send the rest")
-        failed = step["id"]
-        message = Message(about={"$outcome": failed}, is_immutable=errback.immutable)
-        errback = errback.clone()
-        errback.options.setdefault("task_id", uuid())
-        errback.options["parent_id"] = _task_id(step)
-        after = [{"step": failed, "on": "failure"}]
-        self._callbacks.add(self._step_of(errback, message, after))
-
-    def _add_chain(self, node: chain, before: _End | None) -> _End:
-        """What the chain was called with is for its first task, and its id is that of the last."""
-        args, kwargs = node.given
-        parts = node.tasks
-        if parts:
-            parts[0] = parts[0].clone(args, kwargs, **{**_shared(node), **parts[0].options})
-            if node.id is not None:
-                parts[-1] = parts[-1].clone(task_id=node.id)
-        end = before
-        for part in parts:
-            end = self._add(part, end)
-        return end or _End([], [], GroupResult(uuid(), app=self._app), is_group=True)
-
-    def _add_group(self, node: group, before: _End | None) -> _End:
-        ends = [self._add(_whole(each, node), before) for each in node.tasks]
-        parent = before.result if before is not None else None
-        result = GroupResult(node.id or uuid(), [end.result for end in ends], parent, self._app)
-        ids = [step_id for end in ends for step_id in end.ids]
-        if not ends and before is not None:
-            ids = before.ids
-        return _End(ids, [end.output for end in ends], result, is_group=True)
-
-    def _add_chord(self, node: chord, before: _End | None) -> _End:
-        args, kwargs = node.given
-        end = self._add(group(node.tasks, app=self._app).clone(args, kwargs), before)
-        if node.body is None:
-            return end
-        own = {name: value for name, value in node.options.items() if name not in LINKS}
-        return self._add(node.body.clone(**{**own, **node.body.options}), end)
+    def _submit(self, requests: list[JobRequest]) -> list[Any]:
+        if self._outbox is not None:
+            return [*submit_sync(requests, self._outbox)]
+        store = self.store
+        if len(requests) == 1:
+            return [store.run(store.client.submit_request(requests[0]))]
+        return store.run(store.client.submit_many(requests))
 
 
-def _shared(node: Signature) -> Wire:
-    """Its options for the tasks in it."""
-    own = (*LINKS, "task_id", "countdown", "eta")
-    return {name: value for name, value in node.options.items() if name not in own}
+def accumulate(queue: str) -> Signature:
+    """A task that returns the results of a group, for places that need exactly one result."""
+    return Signature(ACCUMULATE, queue=queue, task_id=uuid(), ignore_result=False)
 
 
-def _several(links: Any) -> Iterator[Any]:
-    """One callback, or a list of them."""
-    if links:
-        yield from links if isinstance(links, (list, tuple)) else [links]
+class WorkerSender(Sender):
+    """Sends what follows the job that a worker is running."""
+
+    def __init__(self, app: Celery, context: Context, message: Message) -> None:
+        super().__init__(app)
+        self.context = context
+        self._numbers = count()
+        self._retry_error: dict[str, Any] | None = None
+        self.continue_from(message)
+
+    def continue_from(self, message: Message) -> None:
+        """A worker whose key has no tenant sees the queue `mail` of tenant `red` as `red.mail`. It
+        has to keep the following steps in that tenant."""
+        self.message, queue = message, self.context.queue
+        is_prefixed = message.queue is not None and queue.endswith(f".{message.queue}")
+        self.tenant_prefix = queue.removesuffix(message.queue or "") if is_prefixed else ""
+
+    @property
+    def store(self) -> Store:
+        return Store(self.app, self.context.queue, self.tenant_prefix)
+
+    def go_on(self, request: Request, value: Any) -> None:
+        """Sends the callbacks and the next step. The task may have changed both in its request."""
+        lineage = {"parent_id": request.id, "root_id": request.root_id}
+        for callback in listed(request.callbacks):
+            self.call(plans.plan_of(signature(callback, app=self.app)), value, lineage)
+        if request.chain:
+            plan = plans.restored(reversed(request.chain), self.app)
+            self.call(plan, value, lineage, self.message.canvas.member)
+
+    def call(
+        self, plan: Plan, value: Any, lineage: dict[str, Any], member: Member | None = None
+    ) -> None:
+        self.send(plans.called(plan, (value,), {}, {}), lineage, member)
+
+    def replace(self, request: Request, sig: Signature) -> None:
+        plan = plans.plan_of(sig)
+        _check(self.app, plan)
+        if not plan or isinstance(plan[-1], group):
+            plan.append(accumulate(self.message.queue or self.context.queue))
+            if len(plan) == 1:
+                plan[0].args = ([],)
+        for task in plans.tasks_in(plan):
+            task.set(replaced_task_nesting=request.replaced_task_nesting + 1)
+        self._hand_over(request, plan, request.id)
+
+    def retry(self, request: Request, sig: Signature, error: dict[str, Any]) -> None:
+        """Retries in a new job. Options that `sig` does not change stay as they were."""
+        message = self.message
+        kept = {
+            "queue": message.queue or self.context.queue,
+            "headers": request.headers,
+            **{name: getattr(message, name) for name in _KEPT_IN_RETRY},
+            **decode(message.properties),
+            **decode(message.job_options),
+        }
+        self._retry_error = error
+        self._hand_over(request, [sig.clone(**{**kept, **sig.options})], request.parent_id)
+
+    def _hand_over(self, request: Request, plan: Plan, parent_id: str | None) -> None:
+        """The last task of the plan takes over the id, the callbacks and the place of this task."""
+        plan[-1].set(task_id=request.id, group_id=request.group, group_index=request.group_index)
+        plans.add_links(plan, listed(request.callbacks), listed(request.errbacks))
+        plan += plans.restored(reversed(request.chain or []), self.app)
+        lineage = {"parent_id": parent_id, "root_id": request.root_id}
+        self.send(plan, lineage, self.message.canvas.member)
+        request.is_replaced = True
+
+    def add_to_chord(self, request: Request, sig: Signature) -> Any:
+        member = self.message.canvas.member
+        assert member is not None
+        plan = plans.plan_of(sig)
+        _check(self.app, plan)
+        # Each added member needs an index of its own, which this job's id and a counter provide.
+        index = ADDED - (self.context.job_number << 20) - next(self._numbers)
+        lineage = {"parent_id": request.id, "root_id": request.root_id}
+        return self.send(plan, lineage, Member(member.chord, index))
+
+    def _message(self) -> Message:
+        return Message(is_continuation=True, retry_error=self._retry_error)
+
+    def _claim(self, name: str, task_id: str) -> None:
+        """The first sender has checked the id, or it is the id of a task that was replaced."""
+
+    def _token(self) -> str:
+        """The same in every attempt of the job, so that a repeated attempt finds the same chord."""
+        secret = self.message.id or self.message.nonce or self.message.root_id
+        text = f"{secret} {self.context.job_id} {next(self._numbers)}"
+        return str(uuids.uuid5(uuids.NAMESPACE_OID, text))
+
+    def _submit(self, requests: list[JobRequest]) -> list[Any]:
+        """The task has done its work by now, so an outage or a used-up quota is waited out."""
+        job_id = self.context.job_id
+        for request in requests:
+            request.depends_on = [*(request.depends_on or ()), job_id]
+            if request.unique_key is None:
+                request.unique_key = f"after-{job_id}-{next(self._numbers)}"
+                request.unique_ttl_seconds = 1
+        give_up_at = time.monotonic() + RESEND_SECONDS
+        while True:
+            try:
+                return super()._submit(requests)
+            except (QuorateError, OperationalError) as error:
+                if not is_temporary(error) or time.monotonic() > give_up_at:
+                    raise
+            time.sleep(1)
 
 
-def _task_id(step: Wire) -> str | None:
-    found: str | None = msgspec.json.decode(bytes(step["payload"])).get("id")
-    return found
+_KEPT_IN_RETRY = (
+    *("priority", "expires", "time_limit", "soft_time_limit", "ignore_result"),
+    "replaced_task_nesting",
+)
+
+
+def is_temporary(error: Exception) -> bool:
+    if isinstance(error, BatchRefused):
+        return all(map(is_temporary, error.errors.values()))
+    return isinstance(error, OperationalError) or getattr(error, "status", None) == 429

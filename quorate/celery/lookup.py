@@ -1,45 +1,37 @@
-"""Asks the cluster what has become of a task: of a job by its id, of one that its caller named by a
-tag, and of a step in a workflow, which may not have a job yet."""
+"""Finds the job or record that decides the state of a task, and translates it into Celery's terms.
+
+`ids.py` explains how a task id leads to a job, and `records.py` where states are stored.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import re
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..connection import blocking
-from ..errors import AccessDenied, Conflict, NotFound, ResultTimeout, Unavailable
+from ..errors import AccessDenied, Conflict, NotFound, ResultTimeout
 from ..views import JobView
-from ..wire.workflows import StepView, WorkflowView
-from . import progress, states
-from .exceptions import ChordError, Retry, TaskRevokedError, exception_of, unreachable
+from . import ids, progress, records, states
+from .exceptions import TaskRevokedError
+from .records import MOVED, State, Store
+from .request import STATE
 from .serialization import decode
 
 if TYPE_CHECKING:
-    from ..client import Client
     from .app import Celery
 
-T = TypeVar("T")
-
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0
-WAIT_SECONDS = 20.0  # of one request for the end of a workflow
-
-
-class Place(msgspec.Struct, frozen=True):
-    """A step. `is_body`: it waits for a group, whose failure is a ChordError."""
-
-    workflow_id: str
-    step: str
-    is_body: bool = False
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 1.0
+SEARCHES_MAX = 16  # So many results of a group are polled by tag at a time.
+REVOCATION_DAYS = 30
 
 
 class Patience:
-    """What is left of a timeout."""
+    """The remaining time of a timeout."""
 
     def __init__(self, seconds: float | None) -> None:
         self._until = None if seconds is None else time.monotonic() + seconds
@@ -52,203 +44,228 @@ class Patience:
 
 
 class Seen(msgspec.Struct):
-    """A task at one moment, in Celery's terms."""
+    """The state of a task at one time."""
 
     state: str = states.PENDING
-    output: Any = None
-    error: BaseException | None = None
+    output: Any = None  # The return value, the exception, or the `meta` of a custom state.
+    traceback: str | None = None
     name: str = ""
     queue: str | None = None
     worker: str | None = None
     finished_at: Any = None
-    denied: AccessDenied | None = None  # the key may see the state only
+    denied: AccessDenied | None = None  # The key may see only the state.
 
     def value(self) -> Any:
         if self.denied is not None:
             raise self.denied
-        return self.output if self.error is None else self.error
+        return self.output
+
+    def take(self, state: State) -> None:
+        self.state, self.output = state["state"], records.value_in(state)
+        self.traceback = state.get("traceback")
 
 
 class Lookup:
-    """For one task, in code without an event loop."""
+    """Follows one task, for code without an event loop. `job_id` is the job it was sent as."""
 
-    def __init__(self, app: Celery, task_id: str, place: Place | None) -> None:
+    def __init__(self, app: Celery, task_id: str, job_id: str | None = None) -> None:
         self._app = app
         self._id = task_id
-        self._place = place
-        self._job_id = task_id if task_id.isdecimal() else None
+        self._job_id = job_id
         self._ended: Seen | None = None
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Raises OperationalError, as sending does."""
-        try:
-            return self._app.scheduler.sync_parts()[1].call(work)
-        except Unavailable as error:
-            raise unreachable(error) from error
-
     @property
-    def _client(self) -> Client:
-        return self._app.scheduler.sync_parts()[0]
+    def _store(self) -> Store:
+        return Store(self._app)
 
     def now(self) -> Seen:
-        """As it is at this moment."""
         if self._ended is None:
-            seen = self._run(self._look())
+            seen = self._store.run(self._look())
             if seen.state not in states.READY_STATES:
                 return seen
             self._ended = seen
         return self._ended
 
     def end(self, timeout: float | None) -> Seen | None:
-        """Once it has ended; None if that does not come in time."""
+        """Waits for a final state. Returns None after the timeout."""
         if self._ended is None:
-            self._ended = self._run(self._wait(Patience(timeout)))
+            self._ended = self._store.run(self._wait(Patience(timeout)))
         return self._ended
 
+    def traceback(self) -> str | None:
+        return self.now().traceback
+
+    async def _look(self) -> Seen:
+        return await self._seen(await self._find())
+
     async def _wait(self, patience: Patience) -> Seen | None:
-        pause = FIRST_PAUSE_SECONDS
+        pause, client = FIRST_PAUSE_SECONDS, self._store.client
+        job = None
+        if self._job_id is not None:
+            with suppress(ResultTimeout, NotFound):
+                job = await client.handle(self._job_id).wait(patience.left())
         while True:
-            if self._job_id is not None and self._place is None:
+            job = job or await self._find()
+            if job is not None and not job.finished and job.name != STATE:
                 try:
-                    job = await self._client.handle(self._job_id).wait(patience.left())
-                    return await self._of_job(job)
+                    job = await client.handle(job.job_id).wait(patience.left())
                 except ResultTimeout:
                     return None
                 except NotFound:
-                    pass  # as of any other id that nobody knows yet
-            elif (seen := await self._look()).state in states.READY_STATES:
+                    job = None
+            if job is not None and await self._is_void(job):
+                job = await self._find()
+            if (seen := await self._seen(job)).state in states.READY_STATES:
                 return seen
-            elif self._job_id is not None and not patience.is_over():
-                with suppress(ResultTimeout, NotFound):
-                    await self._client.handle(self._job_id).wait(patience.left())
-                    continue
             if patience.is_over():
                 return None
-            left = patience.left()
+            job, left = None, patience.left()
             await blocking.sleep(pause if left is None else min(pause, left))
-            pause = min(pause * 1.5, LONGEST_PAUSE_SECONDS)
-
-    async def _look(self) -> Seen:
-        if self._place is not None:
-            try:
-                view = await self._client.workflows.get(self._place.workflow_id)
-                return await self._of_step(view, view.step(self._place.step))
-            except (NotFound, KeyError):  # ended long ago: its job may still be known
-                self._place = None
-        job = await self._find()
-        return Seen() if job is None else await self._of_job(job)
+            pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 
     async def _find(self) -> JobView | None:
-        if self._job_id is not None:
-            try:
-                return await self._client.jobs.get(self._job_id)
-            except NotFound:
-                return None
-        found = (await self._client.jobs.list(tag=tag_of(self._id), limit=1)).items
-        if found:
-            self._job_id = found[0].job_id
-        return found[0] if found else None
+        store = self._store
+        named = await self._named_job()
+        if named is not None and not await self._is_void(named):
+            is_open = self._job_id is not None or not named.finished
+            if is_open or not await store.has_record(self._id):
+                return named
+        self._job_id = None
+        jobs = await store.jobs_of(self._id)
+        for job in [*jobs, *([named] if named else [])]:
+            if not await self._is_void(job):
+                return job
+        return None
 
-    async def _of_job(self, job: JobView) -> Seen:
-        seen = Seen(_state_of(job, self._app), None, None, job.name, job.queue, job.worker_id)
+    async def _named_job(self) -> JobView | None:
+        """The job that can be found without a search."""
+        job_id, store = self._job_id or ids.job_id_in(self._id), self._store
+        if job_id is None:
+            return None
+        try:
+            job = await store.client.jobs.get(job_id)
+        except NotFound:
+            return None
+        if self._job_id is not None or job.payload is None:  # The key may not see payloads.
+            return job
+        is_same = ids.task_id_of(await store.message_in(job), job_id) == self._id
+        return job if is_same and job.name != STATE else None
+
+    async def _is_void(self, job: JobView) -> bool:
+        """Whether the job says nothing about the state of its task."""
+        if job.name == STATE:
+            return job.payload is not None and "void" in await self._store.record_in(job)
+        if job.status == "skipped":  # The job that sent it has failed, and that failure counts.
+            return (await self._store.message_in(job)).is_continuation
+        return (records.state_in_output(job.output) or {}).get("state") == MOVED
+
+    async def _seen(self, job: JobView | None) -> Seen:
+        store, seen = self._store, Seen()
+        if job is None:
+            return seen
+        if job.name == STATE:
+            seen.take(await store.record_in(job))
+            return seen
+        seen.name, seen.queue, seen.worker = job.name, job.queue, job.worker_id
         seen.finished_at = job.finished_at
         if job.status == "completed":
-            if job.output is None:
-                try:
-                    await self._client.transport.require_shown(job.job_id)
-                except AccessDenied as denied:
-                    seen.denied = denied
-            seen.output = decode(await self._client.large_outputs.load(job.output))
-        elif seen.state == states.REVOKED:
-            is_expired = job.error_type == states.EXPIRED
-            seen.error = TaskRevokedError(states.EXPIRED if is_expired else "revoked")
-        elif seen.state == states.RETRY:
-            seen.error = Retry(job.error_message or None)
-        elif job.error_type is not None and seen.state in states.EXCEPTION_STATES:
-            modules = [*await self._module_of(job), *self._app.modules_of(job.name)]
-            seen.error = exception_of(job.error_type, job.error_message or "", modules)
-        elif job.progress is not None and (told := progress.read(job.progress.message)):
-            seen.state, seen.output = told
+            await self._read_output(job, seen)
+        elif job.finished:
+            seen.take(await store.failure_of(job))
+        elif (state := await self._live_state(job)) is not None:
+            seen.take(state)
         return seen
 
-    async def _module_of(self, job: JobView) -> list[str]:
-        """Where the class of its exception is from, as the traceback in the job's log names it."""
-        try:
-            logs = await self._client.jobs.logs(job.job_id)
-        except AccessDenied:
-            return []
-        text = logs[-1].text if logs else ""
-        return re.findall(rf"^([\w.]+)\.{re.escape(job.error_type or '')}(?::|$)", text, re.M)[-1:]
+    async def _read_output(self, job: JobView, seen: Seen) -> None:
+        client = self._store.client
+        if job.output is None:
+            try:
+                await client.transport.require_shown(job.job_id)
+            except AccessDenied as denied:
+                seen.denied = denied
+        output = await client.large_outputs.load(job.output)
+        if (state := records.state_in_output(output)) is not None:
+            seen.take(state)
+        else:
+            seen.state, seen.output = states.SUCCESS, decode(output)
 
-    async def _of_step(self, view: WorkflowView, step: StepView) -> Seen:
-        if step.job_id is not None:
-            self._job_id = step.job_id
-        if step.status == "completed" and step.output is not None:
-            output = await self._client.workflows.large_outputs.load(step.output)
-            return Seen(states.SUCCESS, decode(output), None, step.name, step.queue)
-        if step.job_id is not None:
-            return await self._of_job(await self._client.jobs.get(step.job_id))
-        if step.status in ("skipped", "cancelled") or (view.finished and step.status == "waiting"):
-            return await self._of_cause(view, step)
-        return Seen(name=step.name, queue=step.queue)
-
-    async def _of_cause(self, view: WorkflowView, step: StepView) -> Seen:
-        """A step that does not run, as one before it has failed."""
-        job_id = _failed_before(view, step)
-        if job_id is not None:
-            error = (await self._of_job(await self._client.jobs.get(job_id))).error
-            if self._place is not None and self._place.is_body:
-                error = ChordError(f"Dependency {job_id} raised {error!r}")
-            return Seen(states.FAILURE, None, error, step.name, step.queue)
-        told = TaskRevokedError("revoked" if view.status == "cancelled" else step.reason or "")
-        return Seen(states.REVOKED, None, told, step.name, step.queue)
-
-    def traceback(self) -> str | None:
-        """The end of the job's log, from where the traceback begins."""
-        if self.now().state not in states.EXCEPTION_STATES or self._job_id is None:
-            return None
-        logs = self._run(self._client.jobs.logs(self._job_id))
-        text = logs[-1].text if logs else ""
-        _, begin, rest = text.rpartition("Traceback (most recent call last)")
-        return begin + rest if begin else None
+    async def _live_state(self, job: JobView) -> State | None:
+        store, is_running = self._store, job.status == "running"
+        if is_running and job.progress and (state := progress.read(job.progress.message)):
+            if "record" in state:
+                return await store.record_in(await store.client.jobs.get(state["record"]))
+            return state
+        if is_running and self._app.tracks_started(job.name):
+            return {"state": states.STARTED, "meta": {"hostname": job.worker_id}}
+        if job.attempt > is_running:
+            state, _ = await store.log_of(job)
+            if state is not None and state["state"] == states.RETRY:
+                return state
+        error = (await store.message_in(job)).retry_error
+        return None if error is None else {"state": states.RETRY, "error": error}
 
     def revoke(self, *, terminate: bool) -> None:
-        """Nothing happens to a task that has ended, as with Celery."""
-        self._run(self._revoke(terminate))
+        """As in Celery, this does nothing to a task that has ended."""
+        self._store.run(self._revoke(terminate))
 
     async def _revoke(self, terminate: bool) -> None:
-        await self._look()  # a step may have its job by now
         job = await self._find()
-        try:
-            if job is None and self._place is not None:
-                await self._client.workflows.cancel(self._place.workflow_id)
-            elif job is not None and (terminate or job.status != "running"):
-                await self._client.jobs.cancel(job.job_id)
-        except (Conflict, NotFound):
+        if await self._cancel(job, terminate):
             return
+        # The task has no job yet, or runs and may retry. A worker reads the record before it starts
+        # the task. A job that appeared before the record was written is cancelled afterwards.
+        state = records.state_of(states.REVOKED, TaskRevokedError("revoked"))
+        if job is not None and job.name != STATE:
+            state["void"] = True  # A running task keeps its state.
+        store = Store(self._app, None if job is None else job.queue)
+        await store.write([self._id], state, key_days=REVOCATION_DAYS)
+        if job is None:
+            job = next((each for each in await store.jobs_of(self._id) if each.name != STATE), None)
+            if job is not None and job.status == "running" and not terminate:
+                await store.write([self._id], {**state, "void": True}, key_days=REVOCATION_DAYS)
+        else:
+            job = await self._find()
+        await self._cancel(job, terminate)
 
+    async def _cancel(self, job: JobView | None, terminate: bool) -> bool:
+        """Returns whether the task cannot start any more."""
+        if job is None or (job.status == "running" and not terminate):
+            return False
+        if job.name == STATE:
+            return (await self._seen(job)).state in states.READY_STATES
+        if not job.finished:
+            try:
+                await self._store.client.jobs.cancel(job.job_id)
+            except (Conflict, NotFound):  # It has just ended, perhaps in favour of a new job.
+                return await self._cancel(await self._find(), terminate)
+        return True
 
-def _failed_before(view: WorkflowView, step: StepView) -> str | None:
-    """The job whose failure has kept the step from running."""
-    before = [edge.step for edge in step.after]
-    for step_id in before:  # which grows meanwhile
-        other = view.step(step_id)
-        if other.status == "failed":
-            return other.job_id
-        before += [edge.step for edge in other.after if edge.step not in before]
-    return None
+    def forget(self) -> None:
+        seen = self.now()
+        if seen.finished_at is not None or seen.state in states.READY_STATES:
+            store = Store(self._app, seen.queue)
+            store.run(store.write([self._id], {"state": states.PENDING}, key_days=1))
+            self._ended = self._job_id = None
 
 
 def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
-    """Until each has ended, or one of the first has failed, or the time is up."""
+    """Waits until all tasks have ended, one of them has failed, or the time is up."""
 
     async def follow() -> None:
         await blocking.on_loop()
-        waits = [asyncio.ensure_future(lookup._wait(patience)) for lookup in lookups]
+        searches = asyncio.Semaphore(SEARCHES_MAX)
+
+        async def wait_for(lookup: Lookup) -> Seen | None:
+            if lookup._job_id is not None:
+                return await lookup._wait(patience)
+            async with searches:
+                return await lookup._wait(patience)
+
+        waits = [asyncio.ensure_future(wait_for(lookup)) for lookup in lookups]
         try:
             for lookup, wait in zip(lookups, waits, strict=True):
                 lookup._ended = await wait
-                if lookup._ended is None or lookup._ended.error is not None:
+                if lookup._ended is None or lookup._ended.state != states.SUCCESS:
                     return
         finally:
             for wait in waits:
@@ -256,19 +273,4 @@ def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
 
     lookups = [lookup for lookup in lookups if lookup._ended is None]
     if lookups:
-        lookups[0]._run(follow())
-
-
-def tag_of(task_id: str) -> str:
-    """By which a job is found whose id its caller has chosen."""
-    return f"task_id:{task_id}"
-
-
-def _state_of(job: JobView, app: Celery) -> str:
-    if job.error_type == states.EXPIRED:
-        return states.REVOKED
-    if job.status in states.OF_STATUS:
-        return states.OF_STATUS[job.status]
-    if job.status == "running":
-        return states.STARTED if app.tracks_started(job.name) else states.PENDING
-    return states.RETRY if job.error_type else states.PENDING  # else it was handed back
+        lookups[0]._store.run(follow())

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..context import PROGRESS_CHARS_MAX, Context
-from .serialization import decode, encode
+from ..context import PROGRESS_CHARS_MAX
+from .records import state_of
+
+if TYPE_CHECKING:
+    from .graph import WorkerSender
 
 
-def tell(context: Context, state: str, meta: Any) -> None:
-    """Raises ValueError for more than progress may have."""
-    text = msgspec.json.encode({"state": state, "meta": encode(meta)}).decode()
+def tell(sender: WorkerSender, state: str, meta: Any) -> None:
+    """A state that is too large for the progress of a job goes into a record of its own."""
+    fields = state_of(state, meta)
+    text = msgspec.json.encode(fields).decode()
     if len(text) > PROGRESS_CHARS_MAX:
-        raise ValueError(
-            f"the meta of a state has up to {PROGRESS_CHARS_MAX} characters of JSON, not "
-            f"{len(text)}: save the rest where you keep your data, and say its id"
-        )
-    context.progress(_fraction(meta), text)
+        job_id = sender.store.run(sender.store.write([], fields))
+        text = msgspec.json.encode({"state": state, "record": job_id}).decode()
+    sender.context.progress(_fraction(meta), text)
 
 
 def _fraction(meta: Any) -> float | None:
@@ -30,12 +32,11 @@ def _fraction(meta: Any) -> float | None:
     return None
 
 
-def read(message: str | None) -> tuple[str, Any] | None:
-    """The state and `meta` that a task has said of itself."""
+def read(message: str | None) -> dict[str, Any] | None:
+    """Returns the state that `tell` has stored, or None for any other progress message."""
     try:
-        told = msgspec.json.decode(message or "")
+        fields = msgspec.json.decode(message or "")
     except msgspec.DecodeError:
         return None
-    if not isinstance(told, dict) or told.keys() != {"state", "meta"}:
-        return None
-    return str(told["state"]), decode(told["meta"])
+    is_state = isinstance(fields, dict) and len(fields) == 2 and "state" in fields
+    return fields if is_state else None

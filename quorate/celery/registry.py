@@ -88,6 +88,7 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
         "__module__": function.__module__,
         "__wrapped__": function,
         "abstract": False,
+        "pydantic": bool(of_models.get("pydantic")),
     }
     task = type(function.__name__, (base,), fields)()
     task.__name__ = function.__name__

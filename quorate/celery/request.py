@@ -13,26 +13,78 @@ if TYPE_CHECKING:
     from .app.task import Task
 
 
-class Message(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """The payload of a job. Arguments are as `serialization` writes them.
+CHORD_UNLOCK, ON_FAILURE = "celery.chord_unlock", "celery.on_failure"
+ACCUMULATE, STATE = "celery.accumulate", "celery.state"
+PROTOCOL = 2
 
-    `before`: what the tasks before it have returned, which comes first among its arguments.
-    `about`: how the job ended for whose failure this one stands, and whose arguments are complete
-    if it `is_immutable`. `id`: by which its caller knows it, if that is not the id of the job."""
 
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """A place in the header of a chord. `chord` is unique to one run of the chord."""
+
+    chord: str
+    index: int
+
+
+class Canvas(msgspec.Struct, omit_defaults=True):
+    """What follows a task. The signatures are encoded as `plans.stored` returns them."""
+
+    chain: list[Any] = []
+    callbacks: list[Any] = []
+    errbacks: list[Any] = []
+    member: Member | None = None  # The last task of `chain` delivers the result for this place.
+    joins: Member | None = None  # For `celery.chord_unlock`: the chord, and its number of members.
+
+
+class Message(msgspec.Struct, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
+    """The payload of a job. Arguments are encoded by `serialization`."""
+
+    protocol: int = 1
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
-    before: list[Any] = []
-    about: dict[str, Any] | None = None
-    is_immutable: bool = False
-    id: str | None = None
+    # Protocol 1 ran canvases as workflows, and has the results of earlier steps here. The canvas of
+    # protocol 2 uses the same field so that an older worker fails the job rather than drop it.
+    before: list[Any] | Canvas = []
+    about: dict[str, Any] | None = None  # Protocol 1: the outcome that an errback is called for.
+    is_immutable: bool = False  # Protocol 1: the errback takes no further arguments.
+    id: str | None = None  # A task id that was chosen before the job existed.
+    nonce: str | None = None  # Otherwise the random part of the task id: see `ids.py`.
     root_id: str | None = None
     parent_id: str | None = None
     group: str | None = None
+    group_index: int | None = None
     headers: dict[str, Any] = {}
+    properties: dict[str, Any] = {}
+    queue: str | None = None  # As the sender named it, which is without the prefix of a tenant.
+    priority: int | None = None
+    eta: str | None = None
+    expires: str | None = None
+    time_limit: float | None = None
     soft_time_limit: float | None = None
     ignore_result: bool | None = None
-    is_periodic: bool = False  # a schedule has submitted it, so no publish signal was sent yet
+    retries: int = 0
+    retry_error: dict[str, Any] | None = None
+    replaced_task_nesting: int = 0
+    job_options: dict[str, Any] = {}  # Quorate's own options, for a retry in a new job.
+    is_periodic: bool = False  # A schedule has submitted it, so no publish signal was sent yet.
+    is_continuation: bool = False  # The job waits for the job that has sent it.
+    may_be_revoked: bool = False  # Somebody could know the task id before the job existed.
+    # The cluster sets these: `event` and `body` for hooks and event rules, `job` for follow-ups.
+    event: str | None = None
+    body: Any = None
+    job: dict[str, Any] | None = None
+
+    @property
+    def canvas(self) -> Canvas:
+        return self.before if isinstance(self.before, Canvas) else Canvas()
+
+    @property
+    def all_args(self) -> list[Any]:
+        return [*self.before, *self.args] if isinstance(self.before, list) else self.args
+
+    @property
+    def is_workflow_step(self) -> bool:
+        """Whether a workflow of protocol 1 passes the output of this job on."""
+        return self.protocol == 1 and self.root_id is not None and self.ignore_result is False
 
 
 class Request:
@@ -51,12 +103,16 @@ class Request:
         self.is_entered = False  # its function has been called
         self.wanted_retry: Exception | None = None  # by `retry(throw=False)`
         self.said_state: tuple[str, Any] | None = None  # by `update_state`
+        self.replaced_task_nesting = 0
+        self.is_replaced = False  # Another job has taken over the task id.
+        self.sender: Any = None  # In a worker, the WorkerSender of the job.
         self.__dict__.update(known)
 
     def __getattr__(self, name: str) -> Any:
+        """Custom headers are attributes of the request."""
         if name.startswith("__"):
             raise AttributeError(name)
-        return None
+        return (self.__dict__.get("headers") or {}).get(name)
 
     @property
     def task_id(self) -> str | None:

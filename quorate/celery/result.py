@@ -1,7 +1,6 @@
-"""What has become of tasks: `AsyncResult`, `GroupResult`, and `EagerResult` of those that ran here.
+"""The results of tasks: `AsyncResult`, `GroupResult`, and `EagerResult` for tasks that ran eagerly.
 
-A result holds no state; each question goes to the cluster (`lookup.py`). An id that the cluster
-does not know is PENDING, as with Celery.
+A result asks the cluster through `lookup.py`. As in Celery, an unknown task id is PENDING.
 """
 
 from __future__ import annotations
@@ -13,11 +12,12 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from . import states
-from .exceptions import TimeoutError
+from .canvas import NO_STAMPS
+from .exceptions import ChordError, TimeoutError
 
 if TYPE_CHECKING:
     from .app import Celery
-    from .lookup import Place, Seen
+    from .lookup import Seen
 
 logger = logging.getLogger("quorate.celery")
 
@@ -34,12 +34,24 @@ class ResultBase:
     def get(self, timeout: float | None = None, propagate: bool = True, **more: Any) -> Any:
         raise NotImplementedError
 
-    def forget(self) -> None:
-        """Celery frees the memory of its store. The cluster forgets ended jobs by itself."""
+    def _error_to_raise(self, error: BaseException) -> BaseException:
+        """As in Celery, a result that knows the header of its chord raises the header's error."""
+        is_header_error = isinstance(error, ChordError) and self.parent is not None
+        return (error.__cause__ or error) if is_header_error else error
+
+    def as_tuple(self) -> Any:
+        raise NotImplementedError
+
+    def __json__(self) -> Any:
+        """A task may return a result. The caller restores it with `result_from_tuple`."""
+        return self.as_tuple()
+
+    def revoke_by_stamped_headers(self, *args: Any, **more: Any) -> None:
+        raise NotImplementedError(NO_STAMPS)
 
 
 class AsyncResult(ResultBase):
-    """One task that was sent. `place`: the step of a workflow that it is, where that is known."""
+    """The result of one task. `job_id` is the job that the task was sent as, if that is known."""
 
     def __init__(
         self,
@@ -49,7 +61,7 @@ class AsyncResult(ResultBase):
         app: Celery | None = None,
         parent: Any = None,
         *,
-        place: Place | None = None,
+        job_id: str | None = None,
         ignored: bool = False,
     ) -> None:
         if id is None:
@@ -61,7 +73,7 @@ class AsyncResult(ResultBase):
         self.parent = parent
         self.ignored = ignored
         self.children: list[Any] = []
-        self.place = place
+        self._job_id = job_id
 
     @property
     def task_id(self) -> str:
@@ -94,7 +106,7 @@ class AsyncResult(ResultBase):
     def _lookup(self) -> Any:
         from .lookup import Lookup
 
-        return Lookup(self.app, self.id, self.place)
+        return Lookup(self.app, self.id, self._job_id)
 
     def _seen(self) -> Seen:
         found: Seen = self._lookup.now()
@@ -162,7 +174,7 @@ class AsyncResult(ResultBase):
             raise TimeoutError("The operation timed out.")
         value = seen.value()
         if propagate and seen.state in states.PROPAGATE_STATES:
-            raise value
+            raise self._error_to_raise(value)
         if callback is not None:
             callback(self.id, value)
         return value
@@ -188,6 +200,12 @@ class AsyncResult(ResultBase):
     ) -> None:
         """The task does not begin any more. One that runs is stopped with `terminate`."""
         self._lookup.revoke(terminate=terminate)
+
+    def forget(self) -> None:
+        """Makes a finished task PENDING again. Its job stays in the cluster's history."""
+        self._lookup.forget()
+        if self.parent is not None:
+            self.parent.forget()
 
     def get_leaf(self) -> Any:
         return self.children[-1].get_leaf() if self.children else self.get()
@@ -242,6 +260,13 @@ class ResultSet(ResultBase):
     def completed_count(self) -> int:
         return sum(each.successful() for each in self.results)
 
+    def forget(self) -> None:
+        for each in self.results:
+            each.forget()
+
+    def as_tuple(self) -> Any:
+        return (None, None), [each.as_tuple() for each in self.results]
+
     def revoke(self, connection: Any = None, terminate: bool = False, **more: Any) -> None:
         for each in self.results:
             each.revoke(terminate=terminate)
@@ -259,8 +284,12 @@ class ResultSet(ResultBase):
         patience, values = Patience(timeout), []
         if propagate:
             wait_for_all([each._lookup for each in self._single()], patience)
-        for each in self.results:
-            values.append(each.get(timeout=patience.left(), propagate=propagate, callback=callback))
+        try:
+            for each in self.results:
+                values.append(each.get(patience.left(), propagate=propagate, callback=callback))
+        except ChordError as error:
+            raised = self._error_to_raise(error)
+            raise raised from raised.__cause__
         return values
 
     join = get
@@ -280,7 +309,7 @@ class ResultSet(ResultBase):
 
 
 class GroupResult(ResultSet):
-    """Of a group. To find it again later keep the ids of its results: a cluster has no groups."""
+    """The results of a group. After `save()`, `restore()` finds them by the group's id."""
 
     def __init__(
         self,
@@ -306,17 +335,30 @@ class GroupResult(ResultSet):
             each.as_tuple() for each in self.results
         ]
 
-    def save(self, backend: Any = None) -> None:
-        raise NotImplementedError(
-            "a group is not stored by itself: keep [each.id for each in result], and make "
-            "GroupResult(results=map(AsyncResult, ids)) of that"
-        )
+    def save(self, backend: Any = None) -> GroupResult:
+        self._store(self.as_tuple())
+        return self
+
+    def delete(self, backend: Any = None) -> None:
+        self._store(None)
+
+    def _store(self, value: Any) -> None:
+        from .app import current_application
+        from .records import Store
+
+        store = Store(self.app or current_application())
+        store.run(store.write([f"group:{self.id}"], {"result": value}))
 
     @classmethod
-    def restore(cls, id: str, *args: Any, **more: Any) -> Any:
-        raise NotImplementedError(
-            "a group is not stored by itself: make GroupResult(results=map(AsyncResult, ids))"
-        )
+    def restore(cls, id: str, backend: Any = None, app: Celery | None = None) -> Any:
+        """Returns None for a group that was not saved."""
+        from .app import current_application
+        from .records import Store
+
+        store = Store(app or current_application())
+        jobs = store.run(store.jobs_of(f"group:{id}"))
+        value = store.run(store.record_in(jobs[0]))["result"] if jobs else None
+        return None if value is None else result_from_tuple(value, app)
 
 
 class EagerResult(AsyncResult):
@@ -374,6 +416,9 @@ class EagerResult(AsyncResult):
 
     def revoke(self, *args: Any, **more: Any) -> None:
         self._state = states.REVOKED
+
+    def forget(self) -> None:
+        """Nothing is stored for an eager task."""
 
 
 @contextmanager

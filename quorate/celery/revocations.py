@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..views import EndedJob
-from . import signals, states
+from . import ids, signals, states
 from .request import Message, Request
 from .serialization import decode
 
@@ -36,13 +36,14 @@ def announce(app: Celery, job: EndedJob) -> None:
     if view.attempt and not is_expired:  # it was running, or waiting for a retry
         events = [each.event for each in thread.call(client.jobs.timeline(job.id))]
         is_terminated = events[-2:-1] == ["started"]
+    task_id = ids.task_id_of(message, job.id)
     details: dict[str, Any] = {
-        "id": message.id or job.id,
+        "id": task_id,
         "task": task.name,
-        "args": decode([*message.before, *message.args]),
+        "args": decode(message.all_args),
         "kwargs": decode(message.kwargs),
         "headers": decode(message.headers) or None,
-        "root_id": message.root_id or message.id or job.id,
+        "root_id": message.root_id or task_id,
         "parent_id": message.parent_id,
         "group": message.group,
     }

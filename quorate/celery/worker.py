@@ -13,6 +13,7 @@ from ..context import current
 from ..requests import job_request
 from ..views import EndedJob
 from . import beat, revocations, signals
+from .builtin import INTERNAL
 from .exceptions import ImproperlyConfigured
 from .execution import work
 from .lifecycle import Lifecycle, concurrency_of
@@ -55,6 +56,7 @@ class CeleryScheduler(Scheduler):
         self._load_tasks()  # receivers may have added tasks, or changed settings
         for name in self.celery_tasks:
             self.tasks[name].options.update(_options_of(app.tasks[name]))
+            self.tasks[name].fallback_timeout = self.tasks[name].options["timeout"]
         self.worker_defaults = defaults_of(app)
         _report_revocations(self, flags.queues)
         app.close()  # a forked process must not inherit a connection to the nodes
@@ -111,6 +113,7 @@ def _add(scheduler: Scheduler, task: Task, module: str) -> None:
         non_retryable=BaseException,  # a task says itself when it runs again
     )(run)
     made.repeats = {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_late else set()
+    made.fallback_timeout = made.options["timeout"]
     if task.throws:
         logging.getLogger(f"quorate.task.{task.name}").addFilter(_Expected(task.throws))
 
@@ -143,7 +146,7 @@ def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) ->
     """The follow-up job goes to the task's own queue if this worker serves that queue."""
     if not signals.task_revoked.receivers:
         return
-    for name in scheduler.celery_tasks:
+    for name in scheduler.celery_tasks - INTERNAL:
         options = scheduler.tasks[name].options
         queue = options["queue"] if not served or options["queue"] in served else served[0]
         options["on_failure"] = job_request(revocations.NAME, {}, {"queue": queue})

@@ -79,6 +79,7 @@ def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Execut
         return Batched(task, tools)
     executor = KINDS[plain if task.is_plain else task.kind](task, tools)
     executor.repeats = task.repeats
+    executor.fallback_timeout_ms = round(task.fallback_timeout * 1000)
     return executor
 
 

@@ -198,6 +198,7 @@ class Executor(ABC):
     direct: tuple[Callable[[bytes], Any], Callable[[Any], Awaitable[Any]]] | None = None
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
+    fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.
     # What its functions get.
     context: type[Context] = Context
     # Jobs that were told to stop, while the call in which they are goes on for others.

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
 
 from ..executors import Executor
+from ..tasks import NO_TIMEOUT_SECONDS
 from ..watchers import WATCHERS
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.parsing.searching import any_has
@@ -141,12 +142,15 @@ class Runner(JobTasks):
         if last > newest:
             self._newest_id = last
         # On the loop's clock; the wall clock's deadline is in the timeout already.
-        stop_at = self._loop.time() + like.timeout_ms / 1000 if like.timeout_ms else 0.0
+        timeout_ms = like.timeout_ms
+        if executor.fallback_timeout_ms and timeout_ms >= NO_TIMEOUT_SECONDS * 1000:
+            timeout_ms = executor.fallback_timeout_ms
+        stop_at = self._loop.time() + timeout_ms / 1000 if timeout_ms else 0.0
         self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
         self.works_until(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
         kind = Kind(
-            like.name, like.queue, like.timeout_ms, like.max_retries, executor, self, has_references
+            like.name, like.queue, timeout_ms, like.max_retries, executor, self, has_references
         )
         if len(job_ids) == 1 and last > newest:  # it comes alone, and has never been here
             key, failed = (last, attempts[0]), failures[0] if failures else 0

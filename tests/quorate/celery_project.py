@@ -87,8 +87,8 @@ def echo(text: str) -> str:
 
 
 @app.task
-def regret(request: Any, error: BaseException, trace: Any) -> str:
-    return f"{request.id}: {error!r}"
+def regret(request: Any, error: BaseException, trace: Any) -> None:
+    echo.apply_async((repr(error),), task_id=f"regret-{request.id}")
 
 
 @app.task(queue="losses")

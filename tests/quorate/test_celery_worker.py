@@ -72,7 +72,7 @@ def test_tasks_end_as_with_celery(pool: str) -> None:
     errors = [end.get(SECONDS, propagate=False) for end in ends]
     assert [*map(type, errors)] == [sqlite3.IntegrityError, project.Declined]
     with pytest.raises(ChordError, match="no money"):
-        chord([add.s(1, 1), pay.s(3)])(total.s()).get(SECONDS)
+        AsyncResult(chord([add.s(1, 1), pay.s(3)])(total.s()).id).get(SECONDS)
 
 
 def test_what_was_due_earlier_runs_at_once(pool: str) -> None:
@@ -93,10 +93,7 @@ def test_what_does_not_end_well(pool: str) -> None:
         with pytest.raises(WorkerLostError):
             crashed.get(SECONDS)
         assert AsyncResult(f"heard-{crashed.id}").get(SECONDS) == "WorkerLostError []"
-        client, thread = project.app.scheduler.sync_parts()
-        assert crashed.place is not None
-        flow = thread.run(client.workflows.get(crashed.place.workflow_id, wait=SECONDS))
-        assert str(flow.steps[1].output).startswith(f"{crashed.id}: WorkerLostError(")
+        assert AsyncResult(f"regret-{crashed.id}").get(SECONDS).startswith("WorkerLostError(")
 
 
 def test_beat_is_a_schedule_of_the_cluster(pool: str) -> None:

@@ -16,6 +16,7 @@ from zoneinfo import ZoneInfo
 
 from ...app import Scheduler
 from ...application import django_project
+from .. import builtin
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings
 from ..connection import Connection
@@ -26,6 +27,7 @@ from ..request import Message, current
 from ..result import AsyncResult, GroupResult
 from ..signals import Signal
 from .task import Task as BaseTask
+from .task import retrying
 
 # What programs reach for and a cluster does not have.
 INSTEAD = {
@@ -72,6 +74,7 @@ class Celery:
             self.set_current()
         make_task(self, _map, {"name": MAP, "base": BaseTask})
         make_task(self, _starmap, {"name": STARMAP, "base": BaseTask})
+        builtin.register(self, BaseTask)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"
@@ -170,6 +173,8 @@ class Celery:
         task = task() if isinstance(task, type) else task
         task.name = task.name or self.gen_task_name(type(task).__name__, type(task).__module__)
         task._app = self
+        if task.autoretry_for and "run" not in vars(task):
+            task.run = retrying(task, task.run)
         self._tasks[task.name] = task
         return task
 

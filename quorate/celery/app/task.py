@@ -14,10 +14,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ...application.annotations import header_of
-from ...context import CURRENT
-from ..exceptions import Ignore, MaxRetriesExceededError, Reject, Retry
+from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
-from ..utils import uuid
 
 if TYPE_CHECKING:
     from ..canvas import Signature, chunks
@@ -129,13 +127,17 @@ class Task:
         own = self.reject_on_worker_lost
         return bool(self.app.conf.task_reject_on_worker_lost if own is None else own)
 
-    @property
-    def takes_at_most_one(self) -> bool:
-        """Of arguments by position."""
+    def takes_failure_details(self, args: Any = (), kwargs: Any = ()) -> bool:
+        """Whether this task, as an errback with these stored arguments, is called with the request,
+        the exception and the traceback rather than with the id of the failed task."""
         parameters = header_of(self.run).parameters.values()
         by_position = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        free = [each for each in parameters if each.kind in by_position and each.name not in kwargs]
+        if inspect.ismethod(self.run) and hasattr(self, "__wrapped__"):
+            # Celery gives a task with bind=True only the id, which is not enough for every task.
+            return sum(each.default is each.empty for each in free) - len(args) > 1
         is_open = any(each.kind is each.VAR_POSITIONAL for each in parameters)
-        return not is_open and sum(each.kind in by_position for each in parameters) < 2
+        return is_open or len(free) - len(args) > 1
 
     # -- sending -----------------------------------------------------------------------------------
 
@@ -158,6 +160,8 @@ class Task:
         `time_limit`, `soft_time_limit`, `headers`, `ignore_result`."""
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         self.check_arguments(args, kwargs)
+        if self.soft_time_limit and self.time_limit and self.soft_time_limit > self.time_limit:
+            raise ValueError("soft_time_limit must be less than or equal to time_limit")
         if self.app.conf.task_always_eager:
             return self.apply(args, kwargs, link, link_error, task_id, **options)
         asked = {"task_id": task_id, "link": link, "link_error": link_error, **options}
@@ -191,10 +195,8 @@ class Task:
         from ..local import run_here
 
         throws = self.app.conf.task_eager_propagates if throw is None else throw
-        ids = {"id": task_id or uuid(), "headers": options.get("headers")}
-        return run_here(
-            self, args or (), kwargs or {}, link, link_error, bool(throws), retries, ids
-        )
+        options |= {"task_id": task_id, "link": link, "link_error": link_error, "retries": retries}
+        return run_here(self, args or (), kwargs or {}, options, bool(throws))
 
     # -- while it runs -----------------------------------------------------------------------------
 
@@ -223,41 +225,79 @@ class Task:
                 told, task_args=request.args, task_kwargs=request.kwargs
             )
             _raise(exc, exceeded)
-        if unknown := options.keys() - {"queue", "priority"}:
-            raise TypeError(f"retry takes no {', '.join(sorted(unknown))} here")
         if eta is not None:
             countdown = max(self.app.seconds_until(eta), 0)
         pause = self.default_retry_delay if countdown is None else countdown
-        sig = self.signature(
-            request.args if args is None else args, request.kwargs if kwargs is None else kwargs
-        )
+        given = {name: value for name, value in options.items() if value is not None}
+        sig = self.signature(*self._retry_arguments(args, kwargs), **given)
         retry = Retry(exc=exc, when=pause, is_eager=request.is_eager, sig=sig)
         if throw:
             raise retry
         request.wanted_retry = retry
         return retry
 
+    def _retry_arguments(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """A new argument replaces the old one, even if only one of them is passed by name."""
+        old_args, old_kwargs = self.request.args, self.request.kwargs
+        if (args is None) == (kwargs is None):
+            return (old_args, old_kwargs) if args is None else (args, kwargs)
+        parameters = header_of(self.run).parameters.values()
+        names = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
+        if any(each.kind is each.POSITIONAL_ONLY for each in parameters):
+            names = []
+        if kwargs is None:
+            return args, {k: v for k, v in old_kwargs.items() if k not in names[: len(args)]}
+        kwargs = dict(kwargs)
+        merged = [kwargs.pop(name, value) for name, value in zip(names, old_args, strict=False)]
+        return [*merged, *old_args[len(merged) :]], kwargs
+
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **more: Any
     ) -> None:
-        """Shows how far the task is: `result.state` and `result.info` are what is said here."""
+        """Sets what `result.state` and `result.info` show while the task runs."""
         from ..progress import tell
 
         request = self.request
         if task_id not in (None, request.id):
-            raise ValueError("a task can say the state of itself only")
+            raise ValueError(
+                "update_state() for another task is not supported. Leave out task_id, and keep "
+                "shared progress in your own database."
+            )
         request.said_state = state or "PROGRESS", meta
-        if (get_context := CURRENT.get(None)) is not None:
-            tell(get_context(), state or "PROGRESS", meta)
+        if request.sender is not None:
+            tell(request.sender, state or "PROGRESS", meta)
 
-    def replace(self, sig: Signature) -> NoReturn:
-        """Ends this task with the result of another one, or of a chain or group of them."""
+    def replace(self, sig: Signature) -> Any:
+        """Ends this task. The signature takes over its id, callbacks and place in a canvas."""
+        from ..canvas import chain
+
+        sig = self.app.signature(sig)
+        if isinstance(sig, chain) and not sig.tasks:
+            raise ImproperlyConfigured("Cannot replace with an empty chain")
+        return self.on_replace(sig)
+
+    def on_replace(self, sig: Signature) -> NoReturn:
+        """Sends the replacement. Subclasses may change it first."""
         from ..execution import Replaced
 
-        signature = self.app.signature(sig)
-        if self.request.is_eager:
-            raise Replaced(signature.apply(throw=True).get())
-        raise Replaced(signature.apply_async().get(disable_sync_subtasks=False))
+        request = self.request
+        if request.is_eager:
+            raise Replaced(sig.apply(throw=True).get())
+        if request.sender is None:
+            sig.delay()
+        elif request.sender.message.is_workflow_step:  # Its workflow needs this job's output.
+            raise Replaced(sig.apply_async().get())
+        else:
+            request.sender.replace(request, sig)
+        raise Ignore("Replaced by new task")
+
+    def add_to_chord(self, sig: Signature, lazy: bool = False) -> Any:
+        """Adds a task to the header of the chord that this task belongs to."""
+        if not self.request.chord:
+            raise ValueError("Current task is not member of any chord")
+        if lazy:
+            raise NotImplementedError("add_to_chord(lazy=True) is not supported. Leave out lazy.")
+        return self.request.sender.add_to_chord(self.request, self.app.signature(sig))
 
     # -- what subclasses may do around it ----------------------------------------------------------
 
@@ -280,10 +320,12 @@ class Task:
 
     # -- in a canvas -------------------------------------------------------------------------------
 
-    def signature(self, args: Any = None, kwargs: Any = None, **options: Any) -> Signature:
+    def signature(
+        self, args: Any = None, kwargs: Any = None, options: Any = None, **more: Any
+    ) -> Signature:
         from ..canvas import Signature
 
-        return Signature(self.name, args, kwargs, app=self._app, **options)
+        return Signature(self.name, args, kwargs, options, app=self._app, **more)
 
     subtask = signature
 

@@ -1,0 +1,219 @@
+"""Canvases, retries, revocations and results behave as in Celery.
+
+The first test compares whole programs with Celery itself. The others cover what Celery has no
+counterpart for: limits, tenants, hooks, lost workers and the jobs of earlier releases.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import celery_canvas_programs as programs
+import msgspec
+import pytest
+
+from quorate import Client, PayloadTooLarge, RetryLater, Worker
+from quorate.celery import Celery, chain, chord, execution, group
+from quorate.celery.app import current_application
+from quorate.celery.exceptions import TimeLimitExceeded
+from quorate.celery.worker import equip
+from quorate.sync import LoopThread
+from quorate.testing import SubmittedJobs, eager, local_node
+
+SECONDS = programs.SECONDS
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("library", ["quorate.celery", "celery"])
+def test_programs_have_the_same_outcomes(library: str, quorate_node: str) -> None:
+    pytest.importorskip(library)
+    command = [sys.executable, str(Path(programs.__file__)), library]
+    output = subprocess.check_output(command, env={**os.environ, "QUORATE_NODES": quorate_node})
+    assert json.loads(output) == {name: outcome for name, (_, outcome) in programs.PROGRAMS.items()}
+
+
+@pytest.fixture
+def app() -> Iterator[Celery]:
+    previous, made = current_application(), Celery("canvas")
+    made.task(name="same")(lambda value: value)
+    made.task(name="count")(lambda values: sum(1 for _ in values))
+    yield made
+    made.close()
+    previous.set_current()
+
+
+@pytest.fixture
+def jobs(app: Celery) -> Iterator[SubmittedJobs]:
+    with eager(equip(app, __name__)) as submitted:
+        yield submitted
+
+
+def test_a_task_id_does_not_reveal_other_tasks(app: Celery, jobs: SubmittedJobs) -> None:
+    first, second = (app.send_task("same", [n]) for n in (1, 2))
+    assert [app.AsyncResult(each.id).result for each in (first, second)] == [1, 2]
+    for guess in (jobs[0].id, first.id[:-12] + second.id[-12:]):
+        assert app.AsyncResult(guess).state == "PENDING"
+
+
+def test_a_duplicate_gets_the_id_of_the_first_task(app: Celery, jobs: SubmittedJobs) -> None:
+    first = app.send_task("same", [1], key="order-7", task_id="first")
+    again = app.send_task("same", [2], key="order-7")
+    assert (again.id, again.get()) == (first.id, 1)
+
+
+def test_a_body_gets_more_results_than_fit_into_a_payload(app: Celery, jobs: SubmittedJobs) -> None:
+    header = [app.signature("same", ["x" * 50_000]) for _ in range(6)]
+    assert chord(header)(app.signature("count")).get(SECONDS) == 6
+
+
+def test_a_refused_canvas_runs_nothing(app: Celery, jobs: SubmittedJobs) -> None:
+    same = app.signature("same", [1])
+    for options, text in (({"colour": 1}, "colour"), ({"key": "a"}, "key= is not supported")):
+        with pytest.raises(TypeError, match=text):
+            chain(same, same.clone(**options)).delay()
+    with pytest.raises(NotImplementedError, match="Stamping is not supported"):
+        same.stamp(colour="red")
+    assert not jobs
+    with jobs.held(), pytest.raises(PayloadTooLarge):
+        chord([same])(app.signature("same", ["x" * 300_000]))
+    assert [job.status for job in jobs] == ["cancelled"]
+
+
+def test_a_chord_goes_on_after_its_dead_letters_are_replayed(
+    app: Celery, jobs: SubmittedJobs
+) -> None:
+    divisors = [1, 0]
+    app.task(name="divide")(lambda: 1 / divisors.pop())
+    result = chord([app.signature("divide")])(app.signature("same"))
+    assert app.AsyncResult(result.id).state == "FAILURE"
+    client, thread = app.scheduler.sync_parts()
+    thread.call(client.dlq.replay())
+    assert app.AsyncResult(result.id).result == [1]
+
+
+def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
+    app: Celery, jobs: SubmittedJobs
+) -> None:
+    real, interruptions = execution.tell, [RetryLater(0)]
+
+    def tell(*args: Any) -> None:
+        if interruptions:  # The next step has been submitted by now.
+            raise interruptions.pop()
+        real(*args)
+
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(execution, "tell", tell)
+        assert (app.signature("same", [[1]]) | app.signature("count")).delay().get(SECONDS) == 1
+    assert [(job.name, job.attempt) for job in jobs] == [("same", 2), ("count", 1)]
+
+
+def test_a_registered_class_retries_automatically(app: Celery, jobs: SubmittedJobs) -> None:
+    class Flaky(app.Task):  # type: ignore[name-defined, misc]
+        autoretry_for = (ZeroDivisionError,)
+
+        def run(self) -> float:
+            return float(1 / self.request.retries)
+
+    assert app.register_task(Flaky()).delay().get(SECONDS) == 1
+
+
+def test_a_hook_passes_event_and_body(app: Celery, jobs: SubmittedJobs) -> None:
+    app.task(name="by_name")(lambda body, event: [event, body])
+    app.task(name="by_position")(lambda kind, data: [kind, data])
+    for name in ("by_name", "by_position"):
+        handle = app.scheduler.submit_sync(name, {"event": "paid", "body": {"total": 5}})
+        assert handle.result() == ["paid", {"total": 5}]
+    client, thread = app.scheduler.sync_parts()
+    thread.call(client.submit("same", {"value": 1}))
+    assert "unknown field `value`" in str(jobs[-1].error_message)
+
+
+def test_a_workflow_of_an_earlier_release_finishes(app: Celery, jobs: SubmittedJobs) -> None:
+    @app.task(name="replaced", bind=True)
+    def replaced(self: Any, value: int) -> None:
+        raise self.replace(app.signature("same", [[value, value]]))
+
+    app.task(name="broken")(lambda value: 1 / 0)
+    app.task(name="regret")(lambda request, error, trace: [request.id, type(error).__name__])
+
+    def step(step_id: str, name: str, after: list[Any], **fields: Any) -> dict[str, Any]:
+        payload = {"id": f"old-{step_id}", "root_id": "root", "ignore_result": False, **fields}
+        options = {"queue": "celery", "max_retries": 0, "tags": [f"task_id:old-{step_id}"]}
+        return {"id": step_id, "name": name, "after": after, "payload": payload, **options}
+
+    failure = [{"step": "3", "on": "failure"}]
+    steps = [
+        step("1", "replaced", [], args=[7]),
+        step("2", "count", ["1"], before=[{"$output": "1"}]),
+        step("3", "broken", ["2"], before=[{"$output": "2"}]),
+        step("4", "regret", failure, about={"$outcome": "3"}, parent_id="old-3"),
+    ]
+    client, thread = app.scheduler.sync_parts()
+    thread.call(client.workflows.submit("chain", steps))
+    assert app.AsyncResult("old-2").get(SECONDS) == 2
+    assert app.AsyncResult("old-4").get(SECONDS) == ["old-3", "ZeroDivisionError"]
+
+
+def test_an_earlier_worker_cannot_drop_a_chain_silently(app: Celery, jobs: SubmittedJobs) -> None:
+    class EarlierMessage(msgspec.Struct):
+        args: list[Any] = []
+        before: list[Any] = []
+
+    app.send_task("same", [1])
+    (app.signature("same", [1]) | app.signature("same")).delay()
+    assert msgspec.convert(jobs[0].payload, EarlierMessage).args == [1]
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(jobs[1].payload, EarlierMessage)
+
+
+@pytest.mark.e2e
+def test_a_shared_worker_keeps_canvases_in_their_tenant_and_applies_its_time_limit(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node encrypts payloads, and the sender knows neither the tasks nor their limits."""
+
+    @app.task(name="endless", time_limit=0.05)
+    def endless(value: Any) -> None:
+        while True:
+            time.sleep(0.01)
+
+    stack = AsyncExitStack()
+
+    async def start() -> tuple[str, str]:
+        url = await stack.enter_async_context(local_node(encryption_key="5" * 64))
+        async with Client(url) as client:
+            admin = (await client.access.init()).key
+        async with Client(url, key=admin) as client:
+            red = (await client.access.create("red", role="submitter", tenant="red")).key
+        monkeypatch.setenv("QUORATE_KEY", admin)
+        app.scheduler.use_nodes(url)
+        await stack.enter_async_context(Worker(app, queues=["red.celery"], grace=0))
+        return url, red
+
+    thread = LoopThread(stack.aclose)
+    sender = Celery("sender", set_as_current=False)
+    try:
+        url, red = thread.run(start())
+        app.scheduler.sync_parts()
+        monkeypatch.setenv("QUORATE_KEY", red)
+        sender.scheduler.use_nodes(url)
+        same, count = sender.signature("same"), sender.signature("count")
+        assert (same.clone([1]) | group(same, same) | count).delay().get(SECONDS) == 2
+        failing = (same.clone([1]) | sender.signature("endless") | same).delay()
+        with pytest.raises(TimeLimitExceeded):
+            failing.get(SECONDS)
+        revoked = same.clone([1])
+        revoked.freeze().revoke()
+        assert type(revoked.delay().get(SECONDS, propagate=False)).__name__ == "TaskRevokedError"
+    finally:
+        sender.close()
+        thread.run(stack.aclose())
+        thread.stop()
