@@ -141,11 +141,12 @@ class Source(NamedTuple):
 
     def find(self, name: str) -> Any:
         """The value, or NOTHING."""
+        held = self.held
+        if type(held) is dict and not held:  # Every `delay` reads a dozen settings.
+            return NOTHING
+        is_mapping = isinstance(held, Mapping)
         for key in _keys_of(name, self.namespace):
-            if isinstance(self.held, Mapping):
-                value = self.held.get(key, NOTHING)
-            else:
-                value = getattr(self.held, key, NOTHING)
+            value = held.get(key, NOTHING) if is_mapping else getattr(held, key, NOTHING)
             if value is not NOTHING:
                 return value
         return NOTHING

@@ -1,4 +1,4 @@
-"""The asyncio connections for submitting jobs and waiting for them.
+"""The asyncio connections for submitting jobs.
 
 They speak `http1`, like the blocking client's sockets, and cost less than half of what an aiohttp
 session does. One is opened only to a node that has just answered the session. After a redirect or a
@@ -17,7 +17,7 @@ from .credentials import Credentials
 from .http1 import IDLE_SECONDS, REDIRECTS, Answer, AnswerLostError, ResponseParser, origin_of
 
 BODY_BYTES_MAX = 256 << 10  # as a node's fast connections take
-CONNECTIONS_MAX = 72  # For 64 waits and some submissions. Further requests go through the session.
+CONNECTIONS_MAX = 8  # more requests at a time are for the session
 OPEN_SECONDS = 1.0
 AVOID_SECONDS = 300.0  # a node that only a session reaches or understands
 

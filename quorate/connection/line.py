@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Mapping
 
 import aiohttp
 
 from .credentials import Credentials
 from .fast_connection import FastLine
-from .http1 import Answer, AnswerLostError, Timeout, target_of
+from .http1 import Answer, AnswerLostError, Timeout
 from .member_discovery import Following
 
 SUBMIT_PATH = "/v1/jobs/batch"
-_is_job = re.compile(r"/v1/jobs/[0-9]+").fullmatch
 
 _closing: set[asyncio.Task[None]] = set()  # else nobody would hold them
 
@@ -46,9 +44,8 @@ class Line:
     ) -> Answer:
         """Raises what a session raises."""
         submits = method == "POST" and path == SUBMIT_PATH and not query
-        if submits or (method == "GET" and "wait" in query and _is_job(path)):
-            target = target_of(path, query)
-            answer = await self._fast.ask(method, node, target, body, head, timeout.total)
+        if submits:
+            answer = await self._fast.ask(method, node, path, body, head, timeout.total)
             if answer is not None:
                 return answer
         limits = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
