@@ -11,7 +11,7 @@ from typing import Any
 from ..application.binding import OPEN
 from ..attempts.forks import end_child
 from ..context import GetContext
-from ..payloads import LARGE_BYTES, Decoder
+from ..payloads import LARGE_BYTES
 from ..tasks import Task
 from ..wire.parsing.payload import ALONE, MARK_BYTES
 from .base import Executor, Tools
@@ -28,13 +28,10 @@ class AsyncFunction(Executor):
         self._context = signature.context
         self.non_retryable = task.non_retryable
         self.waits = False
-        self.ends_alike = signature.context is None
         is_simple = signature.context is None and _takes_value(self._function)
         self._read_one = signature.read_one if is_simple else None
         if tools.measures:
             self._function = LoopMeter().around(self._function)
-        if self._read_one is not None and _is_plain(self._read_one):
-            self.direct = self._read_one, self._function
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Decodes the payload and makes the coroutine."""
@@ -61,18 +58,6 @@ class AsyncFunction(Executor):
             return await self._function(**arguments)
         finally:
             end_child(sys.exception())
-
-
-def _is_plain(read: Decoder) -> bool:
-    """Whether it refuses all texts of which the function decides what they mean."""
-    for text in (b"", b"null", b"{}"):
-        try:
-            read(text)
-        except Exception as error:
-            if text != b"{}" or str(error).endswith("got `object`"):
-                continue
-        return False
-    return True
 
 
 def _takes_value(function: Callable[..., Any]) -> bool:

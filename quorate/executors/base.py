@@ -191,11 +191,6 @@ class Executor(ABC):
     is_plain = False
     # False until one of its jobs has been seen to wait: such jobs share an asyncio task.
     waits = True
-    # Whether jobs may end without anybody having asked for their Context.
-    ends_alike = False
-    # What reads a payload, and takes what it has read: `start` in two steps, where that is all. A
-    # payload that cannot be read is left to `start`.
-    direct: tuple[Callable[[bytes], Any], Callable[[Any], Awaitable[Any]]] | None = None
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.

@@ -8,53 +8,95 @@ does not wait yet. At the end of the program it also refuses calls before the wo
 from __future__ import annotations
 
 import asyncio
-import queue
 import threading
+from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
-Call = tuple["asyncio.Future[Any]", Callable[[], Any]]
+Future = asyncio.Future[Any]
+Call = tuple[Future, Callable[[], Any], Future | None]  # the arguments of `JobThreads._answer`
 
 
 class JobThread(threading.Thread):
     """Of a function that it was given, not one that the function has started."""
 
-    ended: asyncio.Future[Any] | None = None  # of what runs in it
+    # What the caller of the running function awaits. Durable functions look for this future to
+    # tell whether their job is idle.
+    ended: Future | None = None
 
 
 class JobThreads:
     """For one event loop. No function ever waits for another one's thread, unless there are
-    `threads_max`."""
+    `threads_max`.
+
+    Waking a thread costs more than a short function. So only one thread is woken at a time, and it
+    wakes the next one only if it leaves calls in the queue. The thread that ran last is woken
+    first, because its memory is still in the processor's caches.
+    """
 
     def __init__(self, threads_max: int | None = None) -> None:
         self._threads_max = threads_max
-        self._calls: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._started = 0
         self._running = 0  # functions whose end the event loop has not seen
+        self._lock = threading.Lock()  # for the following fields
+        self._calls: deque[Call] = deque()
+        self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
+        # Invariant: while there are calls and idle threads, one thread is on its way to the queue.
+        self._is_waking = False
+        self._is_closed = False
 
-    def run(self, function: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Its outcome. Cancelling it does not stop the function."""
+    def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
+        """Returns the function's outcome. Cancelling the outcome does not stop the function.
+
+        `waiter` is resolved with None at the same moment. A caller that awaits it instead of the
+        outcome can be cancelled and still learn when the function ends.
+        """
         ended = asyncio.get_running_loop().create_future()
         if self._running == self._started != self._threads_max:
             name = f"quorate-job_{self._started}"
             JobThread(target=self._serve, name=name, daemon=True).start()
             self._started += 1
         self._running += 1
-        self._calls.put((ended, function))
+        with self._lock:
+            self._calls.append((ended, function, waiter))
+            self._wake_one()
         return ended
+
+    def _wake_one(self) -> None:
+        if self._idle and not self._is_waking:
+            self._is_waking = True
+            self._idle.pop().release()
 
     def _serve(self) -> None:
         thread = threading.current_thread()
         assert isinstance(thread, JobThread)
-        while (call := self._calls.get()) is not None:
-            thread.ended = call[0]
+        woken = threading.Lock()
+        woken.acquire()
+        while (call := self._next(woken)) is not None:
+            thread.ended = call[2] or call[0]
             self._answer(*call)
             thread.ended = None
             del call  # what a job has used is free before the next one comes
 
-    def _answer(self, ended: asyncio.Future[Any], function: Callable[[], Any]) -> None:
+    def _next(self, woken: threading.Lock) -> Call | None:
+        """Blocks until there is a call. Returns None when the thread is to end."""
+        was_woken = False
+        while True:
+            with self._lock:
+                if was_woken:
+                    self._is_waking = False
+                if self._calls:
+                    call = self._calls.popleft()
+                    if self._calls:
+                        self._wake_one()
+                    return call
+                if self._is_closed:
+                    return None
+                self._idle.append(woken)
+            was_woken = woken.acquire()
+
+    def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
         value: Any = None
         error: BaseException | None = None
         try:
@@ -62,13 +104,18 @@ class JobThreads:
         except BaseException as raised:  # whatever it is, the job ends with it
             error = raised
         try:
-            with suppress(RuntimeError):  # the event loop is closed: nobody waits
-                ended.get_loop().call_soon_threadsafe(self._tell, ended, value, error)
+            ended.get_loop().call_soon_threadsafe(self._tell, ended, value, error, waiter)
+        except RuntimeError:  # the event loop is closed: nobody waits
+            pass
         finally:
             error = None  # its traceback holds this frame
 
-    def _tell(self, ended: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
+    def _tell(
+        self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
+    ) -> None:
         self._running -= 1
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
         if ended.done():
             return
         if error is None:
@@ -78,8 +125,10 @@ class JobThreads:
 
     def close(self) -> None:
         """Threads end with what they run. One whose function does not end is left behind."""
-        for _ in range(self._started):
-            self._calls.put(None)
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop().release()
 
 
 async def run_apart(function: Callable[[], T]) -> T:

@@ -53,9 +53,10 @@ class ThreadFunction(Executor):
         return self._call(ThreadCall(run))
 
     async def _call(self, call: ThreadCall) -> Any:
-        ended = self._tools.threads().run(call)
+        waiter = asyncio.get_running_loop().create_future()
+        ended = self._tools.threads().run(call, waiter)
         try:
-            await asyncio.wait((ended,))  # `shield` logs errors that come after a cancellation
+            await waiter
             value = ended.result()
             # A decorator around an `async def` is a plain function that returns a coroutine.
             if not inspect.iscoroutine(value):

@@ -1,9 +1,9 @@
 """Runs jobs in asyncio tasks, so that `asyncio.timeout`, task groups and aiohttp find the current
-task they need.
+task that they need.
 
-A function that is known to wait gets a task for each of its jobs. One that has never waited is not
-worth that: its jobs share a task, one after the other, until one waits after all or leaves
-something behind. Of those that came together, most are never looked at: see `burst.py`.
+Each job gets a task of its own, unless its function has never awaited anything. Creating a task
+costs more than such a job, so these jobs share a task, one after the other. The shared task ends as
+soon as a job awaits after all, or leaves state behind that the next job could see.
 """
 
 from __future__ import annotations
@@ -19,11 +19,10 @@ from typing import Any, cast
 
 from .. import payloads
 from ..attempts import forks
-from ..context import CURRENT, Context
+from ..context import CURRENT, GetContext
 from ..executors.async_function import AsyncFunction
 from ..watchers import WATCHERS
 from ..wire.parsing.origins import split_origin
-from .burst import Burst
 from .common_task import CommonTask
 from .endings import Endings
 from .frames import Key
@@ -46,9 +45,7 @@ class JobTasks(FunctionPort):
         self._stopping: dict[Key, Running] = {}  # what was told to stop and has not ended
         self._endings = Endings(outbox)
         self._variables = copy_context()  # what every job finds, whatever others have set
-        self._queue: deque[Running | Burst] = deque()
-        self._bursts: list[Burst] = []  # with jobs that have no `Running` and have not ended
-        self._burst: Burst | None = None  # one of whose jobs has begun and not ended
+        self._queue: deque[Running] = deque()
         self._spare: asyncio.Task[None] | None = None  # takes from the queue when its turn comes
         self._changed: asyncio.Event | None = None
         # A payload with what it refers to, and what the cluster gets of a large output.
@@ -58,67 +55,22 @@ class JobTasks(FunctionPort):
     @property
     def running(self) -> dict[Key, Running]:
         """By attempt. On the event loop's thread only."""
-        if self._bursts:
-            self._part_bursts()
         return self._running
 
     @property
     def running_count(self) -> int:
         """From any thread."""
-        return len(self._running) + sum([burst.unended for burst in [*self._bursts]])
+        return len(self._running)
 
     def last_stop_at(self) -> float:
         """When the last of what runs is out of time; 0 if nothing does."""
-        runs: list[Running | Burst] = [*self._running.values(), *self._bursts]
-        return max([run.stop_at or math.inf for run in runs], default=0.0)
-
-    def _part_bursts(self) -> None:
-        """Somebody looks at what runs, or a job has waited: each goes its own way from here on."""
-        queued = [*self._queue]
-        self._queue.clear()
-        if self._burst is not None:
-            self._own(self._burst, self._burst.begun - 1)
-            queued.insert(0, self._burst)
-            self._burst = None
-        for each in queued:
-            if isinstance(each, Burst):
-                rest = each.take_rest()
-                self._running.update((run.key, run) for run in rest)
-                self._queue.extend(rest)
-            else:
-                self._queue.append(each)
-        self._bursts.clear()
-
-    def _own(self, burst: Burst, place: int) -> Running:
-        """The `Running` of the job that has begun. All before it have ended."""
-        self._report(burst, place)
-        run = burst.run_of(place)
-        if burst.told == place:
-            burst.told += 1
-            burst.asked = run.started = True
-            run.task = burst.task
-            self._running[run.key] = run
-        return run
-
-    def _report(self, burst: Burst, end: int) -> None:
-        """All before that place have completed."""
-        first = burst.told
-        if first < end:
-            burst.told = end
-            outputs = burst.take_outputs(first, end)
-            ended = burst.job_ids[first:end], burst.attempts[first:end]
-            self._outbox.done_alike(*ended, outputs, frees_slots=self.accepting)
-            self.finished_count += end - first
-            if self._changed is not None:
-                self._changed.set()
+        return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
 
     def _run_alone(self, run: Running) -> None:
-        variables, get_context = self._variables.copy(), run.context
-        variables.run(CURRENT.set, get_context)
-        work = self._run(run, get_context)
+        work = self._run(run)
         if self._loop.get_task_factory() is not None:
             work = _in_turn(work)
-        run.task = self._loop.create_task(work, context=variables)
+        run.task = self._loop.create_task(work, context=self._variables.copy())
 
     def _new_spare(self) -> asyncio.Task[None]:
         variables = self._variables.copy()
@@ -132,119 +84,53 @@ class JobTasks(FunctionPort):
 
         While anything is queued a spare task is scheduled, so this one may end at any time."""
         self._spare = None
-        if self._burst is not None:  # the job that has begun waits
-            self._part_bursts()
         task, queue = cast(CommonTask, asyncio.current_task(self._loop)), self._queue
         # What a task factory of the user's has made runs one job: it does not tell what is tied.
         slice_end = -math.inf
         if isinstance(task, CommonTask):
             slice_end, task.is_tied = self._loop.time() + SLICE_SECONDS, False
-        run: Running | Burst | None
-        answer: Awaitable[Any] | None
-        spare: asyncio.Task[None] | None
+        time = self._loop.time
         while queue:
-            run, answer = queue.popleft(), None
-            if isinstance(run, Burst):
-                spare = self._spare = self._spare or self._new_spare()
-                run, answer, before = await self._run_burst(run, task, variables, slice_end)
-            elif run.kind.executor.waits:
+            run = queue.popleft()
+            executor = run.kind.executor
+            if executor.waits:
                 self._run_alone(run)
                 continue
-            else:
-                if queue and self._spare is None:
-                    self._spare = self._new_spare()
-                spare = self._spare
-                run.task = task
-                CURRENT.set(run.context)
-                before = variables.copy()
-            if run is not None:
-                await self._run(run, run.context, answer)
-                if spare is None:
-                    return  # it was the last one, and may have waited
-                if spare is not self._spare:
-                    run.kind.executor.waits = True
-                    return
+            if queue and self._spare is None:
+                self._spare = self._new_spare()
+            spare, run.task = self._spare, task
+            CURRENT.set(get_context := run.context)
+            before = variables.copy()
+            await self._run(run, get_context)
+            if spare is None:
+                return  # it was the last one, and may have waited
+            if spare is not self._spare:
+                executor.waits = True
+                return
             try:  # whether the next job finds the task as this one did
-                if self._loop.time() > slice_end or task.is_tied or variables != before:
+                if time() > slice_end or task.is_tied or variables != before:
                     return
             except Exception:  # values of the user's that cannot be compared have been set
                 return
-
-    async def _run_burst(
-        self, burst: Burst, task: CommonTask, variables: Variables, slice_end: float
-    ) -> tuple[Running | None, Awaitable[Any] | None, Variables]:
-        """Runs its jobs as long as they end without a word. Else: the one that did not, with what
-        it has returned or raised. Then the variables as the last one has found them."""
-        start, time = burst.kind.executor.start, self._loop.time
-        read, function = burst.kind.executor.direct or (None, _answer)
-        copy = variables.copy
-        self._burst, burst.task, burst.asked = burst, task, False
-        before = variables
-        for payload, get_context in burst.jobs:
-            CURRENT.set(get_context)
-            before = copy()
-            value = argument = error = None
-            try:
-                if read is None:
-                    value = await start(payload, get_context)
-                else:
-                    argument = read(payload)
-                    value = await function(argument)
-            except BaseException as caught:  # sys.exit() in a task must not end the worker
-                if self._is_collected(caught, task):
-                    raise
-                error = caught
-            try:  # whether the next job finds the task as this one did
-                is_left = time() > slice_end or task.is_tied or variables != before
-            except BaseException:  # values of the user's that cannot be compared have been set
-                is_left = True
-            is_told = value is None or burst.keep(get_context.__self__, value)
-            # This comes last: if the loop was blocked, a signal may have asked until this moment.
-            if burst.asked or error is not None or forks.is_child or not is_told:
-                forks.end_child(error)
-                run = self._own(burst, get_context.__self__)
-                self._leave(burst)
-                has_begun = read is None or argument is not None
-                return run, _answer(value, error) if has_begun else None, before
-            if is_left:
-                break
-        self._report(burst, burst.begun)
-        self._leave(burst)
-        return None, None, before
-
-    def _leave(self, burst: Burst) -> None:
-        burst.task = None
-        if self._burst is burst:
-            self._burst = None
-        if burst.told < len(burst.job_ids):
-            self._queue.appendleft(burst)
-        elif burst in self._bursts:
-            self._bursts.remove(burst)
 
     def _is_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
         """The job has not raised it: its event loop is gone, and Python clears up behind it."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
-    async def _run(
-        self,
-        run: Running,
-        get_context: Callable[[], Context],
-        answer: Awaitable[Any] | None = None,
-    ) -> None:
-        """`answer`: of one that has ended, and nobody knows yet."""
+    async def _run(self, run: Running, get_context: GetContext | None = None) -> None:
+        """A shared task has already set `get_context` as the current job."""
+        if get_context is None:
+            CURRENT.set(get_context := run.context)
         run.started = True
         kind, begun_at = run.kind, self._loop.time() if WATCHERS else 0.0
         output: bytes | None = None
         error: BaseException | None = None
         try:
-            if answer is None:
-                if run.stop_reason is not None:  # told to stop before the first step
-                    raise asyncio.CancelledError
-                is_ready = not (kind.has_references or run.has_steps)
-                payload = run.payload if is_ready else await self._prepared(run)
-                value = await kind.executor.start(payload, get_context)
-            else:
-                value = await answer
+            if run.stop_reason is not None:  # told to stop before the first step
+                raise asyncio.CancelledError
+            is_ready = not (kind.has_references or run.has_steps)
+            payload = run.payload if is_ready else await self._prepared(run)
+            value = await kind.executor.start(payload, get_context)
             if run.made is not None and run.made.unawaited is not None:
                 run.made.unawaited.check()
             output = None if value is None else payloads.encode_result(value)
@@ -254,7 +140,8 @@ class JobTasks(FunctionPort):
             if self._is_collected(caught, run.task):
                 raise
             error = caught
-        forks.end_child(error)
+        if forks.is_child:
+            forks.end_child(error)
         error = error if run.made is None else await self.finish(run, error)
         run.stop_at = 0.0  # telling of the end is no work of the job's: it is not out of time
         if self.costs is not None and self.costs.telling:
@@ -291,12 +178,6 @@ class JobTasks(FunctionPort):
             return run.payload
         payload, run.origin = split_origin(run.payload)
         return payload if self.fill is None else await self.fill(run.key, payload)
-
-
-async def _answer(value: Any, error: BaseException | None = None) -> Any:
-    if error is not None:
-        raise error
-    return value
 
 
 async def _in_turn(work: Coroutine[Any, Any, None]) -> None:

@@ -29,8 +29,6 @@ LIVE_LOG_CHARS_MAX = 1024 * 1024  # per report interval
 REPORT_INTERVAL_SECONDS = 0.1  # progress and live log lines may wait this long
 
 Item = tuple[Any, ...]  # starts with job_id, attempt
-PLAIN_FIELDS = 2  # of a success without output and log
-Columns = tuple[list[int], list[int]]
 Progress = tuple[float | None, str | None]
 _key_of = itemgetter(0, 1)
 
@@ -53,10 +51,8 @@ def _text_bytes(item: Item) -> int:
 
 def _completed(seq: int, items: list[Item], credit: int) -> bytes:
     """Successes in columns; one that is empty for all of them is left out."""
-    job_ids, attempts = [item[0] for item in items], [item[1] for item in items]
-    if len(items[0]) == PLAIN_FIELDS:
-        return encode(("completed", seq, job_ids, attempts, None, None, credit))
-    outputs, logs = [item[2] for item in items], [item[3] for item in items]
+    job_ids, attempts, *texts = zip(*items, strict=True)
+    outputs, logs = texts or ((), ())
     filled = (outputs if any(outputs) else None, logs if any(logs) else None)
     return encode(("completed", seq, job_ids, attempts, *filled, credit))
 
@@ -73,10 +69,7 @@ class ReportQueue:
     def __init__(self, *, has_price: bool = False) -> None:
         self.wake = asyncio.Event()
         self.columns = False  # whether the node reads successes in columns
-        self._held: set[Key] = set()
-        # Of bursts, numbers of jobs and attempts: what was not sent, and by frame what was.
-        self._alike: Columns = [], []
-        self._sent_alike: dict[int, Columns] = {}
+        self.held: set[Key] = set()  # results that are not acknowledged yet
         self.mask = Mask()  # of all secrets that jobs here were given
         hide_in_records(self.mask)
         self._queued = _queues()
@@ -100,25 +93,7 @@ class ReportQueue:
     @property
     def is_owed(self) -> bool:
         """Results were sent and are not acknowledged."""
-        return bool(self._unacked or self._sent_alike) or self.pieces.is_owed or self.steps.is_owed
-
-    @property
-    def held(self) -> set[Key]:
-        """Results not yet acknowledged."""
-        if self._alike[0] or self._sent_alike:
-            self._part_alike()
-        return self._held
-
-    def _part_alike(self) -> None:
-        """Somebody looks at single results: those of bursts are like others from here on."""
-        unsent, self._alike = [*zip(*self._alike, strict=True)], ([], [])
-        self._queued["plain"] += unsent
-        self._held.update(unsent)
-        for seq, columns in self._sent_alike.items():
-            keys = [*zip(*columns, strict=True)]
-            self._unacked[seq] = "plain", keys
-            self._held.update(keys)
-        self._sent_alike.clear()
+        return bool(self._unacked) or self.pieces.is_owed or self.steps.is_owed
 
     # -- filling -------------------------------------------------------------------------------
 
@@ -131,7 +106,7 @@ class ReportQueue:
             if not (queued := self._queued["plain"]):
                 self.wake.set()
             queued.append(key)
-            self._held.add(key)
+            self.held.add(key)
             return
         if self.mask.knows_any:
             output = None if output is None else self.mask.json(output)
@@ -144,28 +119,9 @@ class ReportQueue:
             self._text_bytes += len(log)
         job_id, attempt = key
         queued.append((job_id, attempt, output, log))
-        self._held.add(key)
+        self.held.add(key)
         if output is not None:
             self._text_bytes += len(output)
-
-    def done_alike(
-        self,
-        job_ids: list[int],
-        attempts: list[int],
-        outputs: list[bytes | None] | None,
-        *,
-        frees_slots: bool,
-    ) -> None:
-        """Jobs completed that have no log. `outputs` is None if none gave anything back."""
-        if outputs is not None:
-            for key, output in zip(zip(job_ids, attempts, strict=True), outputs, strict=True):
-                self.done(key, output, None, frees_slot=frees_slots)
-            return
-        if frees_slots:
-            self._credit += len(job_ids)
-        self.wake.set()
-        self._alike[0].extend(job_ids)
-        self._alike[1].extend(attempts)
 
     def failed(
         self,
@@ -195,7 +151,7 @@ class ReportQueue:
     def _add(self, kind: str, item: Item, key: Key) -> None:
         self._queued[kind].append(item)
         self._text_bytes += _text_bytes(item)
-        self._held.add(key)
+        self.held.add(key)
         self.wake.set()
 
     def overrun(self, key: Key) -> None:
@@ -277,12 +233,6 @@ class ReportQueue:
         """The first frame of them tells the credit, too."""
         self._join_plain(if_alone=not self.columns)
         credit, self._credit = max(self._credit, 0), min(self._credit, 0)
-        if self._alike[0]:
-            self._seq += 1
-            self._sent_alike[self._seq], self._alike = self._alike, ([], [])
-            columns = self._sent_alike[self._seq]
-            frames.append(encode(("completed", self._seq, *columns, None, None, credit)))
-            credit = 0
         for kind, queued in self._queued.items():
             if not queued:
                 continue
@@ -301,10 +251,6 @@ class ReportQueue:
 
     def _join_plain(self, *, if_alone: bool) -> None:
         """To other successes, so that all go in one frame."""
-        if alike := len(self._alike[0]):
-            is_large = alike * ITEM_OVERHEAD_BYTES > FRAME_BYTES_MAX
-            if if_alone or is_large or self._queued["plain"] or self._queued["done"]:
-                self._part_alike()
         if if_alone or self._queued["done"]:
             self._queued["done"] += [(*key, None, None) for key in self._queued["plain"]]
             self._queued["plain"] = []
@@ -350,13 +296,10 @@ class ReportQueue:
 
     def ack(self, seq: int) -> None:
         """The results of frame `seq` are the cluster's now."""
-        if self._sent_alike.pop(seq, None) is not None:
-            self._check_empty()
-            return
         frame = self._unacked.pop(seq, None)
         if frame is not None:
             kind, items = frame
-            self._held.difference_update(items if kind == "plain" else map(_key_of, items))
+            self.held.difference_update(items if kind == "plain" else map(_key_of, items))
             if self.checkpoints:
                 self.checkpoints.forget(map(_key_of, items))
             if self.measures:
@@ -370,7 +313,6 @@ class ReportQueue:
 
         `credit` replaces what was granted before: a new node counts from nothing.
         """
-        self._part_alike()
         queued = _queues()
         for kind, items in self._unacked.values():
             queued[kind] += items
@@ -383,7 +325,7 @@ class ReportQueue:
             for kind, items in queued.items()
         }
         self._text_bytes = sum(_text_bytes(i) for items in self._queued.values() for i in items)
-        self._held = {(item[0], item[1]) for items in self._queued.values() for item in items}
+        self.held = {(item[0], item[1]) for items in self._queued.values() for item in items}
         self._credit = credit
         self.checkpoints.forget(gone)
         self.checkpoints.say_again()

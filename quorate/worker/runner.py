@@ -13,11 +13,9 @@ from itertools import repeat
 
 from ..executors import Executor
 from ..tasks import NO_TIMEOUT_SECONDS
-from ..watchers import WATCHERS
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.parsing.searching import any_has
 from .alarm import LoopAlarm
-from .burst import Burst
 from .frames import Key
 from .job_tasks import JobTasks
 from .output_store import MARKS
@@ -43,7 +41,6 @@ class Runner(JobTasks):
         self._telling = set()
         outbox.pieces.is_running = lambda key: key in self.running
         self._lent = 0
-        self._newest_id = 0  # of all jobs that have come
         self._next_stop_at = math.inf  # no timeout ends before
         self._executors = executors
         self._sweep_due = 0.0
@@ -101,46 +98,30 @@ class Runner(JobTasks):
     def start(self, jobs: Sequence[Assignment]) -> None:
         """Starts every job; one that is here already is ignored and its credit returned."""
         for job in jobs:
-            only = [job.job_id], [job.attempt], [job.payload], [job.failures]
-            self._queue_up(job, *only, job.checkpoint, has_steps=job.has_steps)
+            only = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
+            self._queue_up(job, *only, job.checkpoint, job.has_steps)
         self._set_off()
 
     def start_like(self, jobs: Like) -> None:
         """The same for jobs of one kind."""
-        self._queue_up(jobs, jobs.job_ids, jobs.attempts, jobs.payloads, jobs.failures)
+        keys = zip(jobs.job_ids, jobs.attempts, strict=True)
+        self._queue_up(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
         self._set_off()
-
-    def _is_burst(self, kind: Kind, job_ids: list[int], attempts: list[int], newest: int) -> bool:
-        """Whether these may run without a `Running` each. None is here already, nor comes twice."""
-        executor = kind.executor
-        if not executor.ends_alike or executor.waits or kind.has_references or WATCHERS:
-            return False
-        if min(job_ids) > newest and len({*job_ids}) == len(job_ids):
-            return True  # as their numbers tell for most
-        new = {*zip(job_ids, attempts, strict=True)}
-        bursts = [zip(burst.job_ids, burst.attempts, strict=True) for burst in self._bursts]
-        known = (self._running, self._outbox.held, *bursts)
-        return len(new) == len(job_ids) and all(map(new.isdisjoint, known))
 
     def _queue_up(
         self,
         like: Assignment | Like,
-        job_ids: list[int],
-        attempts: list[int],
+        keys: Iterable[Key],
         payloads: Sequence[bytes],
-        failures: Sequence[int] | None,
+        failures: Iterable[int],
         checkpoint: bytes = b"",
-        *,
         has_steps: bool = False,
     ) -> None:
-        """Many come at a time, so what can be done for all of them is not done for each."""
+        """Schedules these attempts, which share their name and options."""
         executor = self._executors.get(like.name)
         if executor is None:
-            self._refuse_unknown([*zip(job_ids, attempts, strict=True)], like.name)
+            self._refuse_unknown([*keys], like.name)
             return
-        newest, last = self._newest_id, max(job_ids or (0,))
-        if last > newest:
-            self._newest_id = last
         # On the loop's clock; the wall clock's deadline is in the timeout already.
         timeout_ms = like.timeout_ms
         if executor.fallback_timeout_ms and timeout_ms >= NO_TIMEOUT_SECONDS * 1000:
@@ -152,42 +133,20 @@ class Runner(JobTasks):
         kind = Kind(
             like.name, like.queue, timeout_ms, like.max_retries, executor, self, has_references
         )
-        if len(job_ids) == 1 and last > newest:  # it comes alone, and has never been here
-            key, failed = (last, attempts[0]), failures[0] if failures else 0
-            run = Running(key, kind, payloads[0] or b"", failed, stop_at, checkpoint, has_steps)
-            self._running[key] = run
-            self._run_alone(run) if executor.waits else self._queue.append(run)
-            return
-        if len(job_ids) > 1 and self._is_burst(kind, job_ids, attempts, newest):
-            burst = Burst(kind, job_ids, attempts, payloads, failures, stop_at)
-            self._bursts.append(burst)
-            self._queue.append(burst)
-            return
-        jobs = zip(job_ids, attempts, payloads, failures or repeat(0, len(job_ids)), strict=True)
-        new = {
-            (job_id, attempt): Running(
-                (job_id, attempt), kind, payload or b"", failed, stop_at, checkpoint, has_steps
-            )
-            for job_id, attempt, payload, failed in jobs
-        }
-        # Bursts are not parted for jobs that have never been here.
-        running = self._running if min(job_ids or (0,)) > newest else self.running
-        held = self._outbox.held
-        if not (running.keys().isdisjoint(new) and held.isdisjoint(new)):
-            new = {key: run for key, run in new.items() if key not in running and key not in held}
-        if known := len(job_ids) - len(new):
-            self._outbox.credit(known)
-        self._running.update(new)
-        if executor.waits:
-            for run in new.values():
-                self._run_alone(run)
-        else:
-            self._queue.extend(new.values())
+        running, held = self._running, self._outbox.held
+        launch = self._run_alone if executor.waits else self._queue.append
+        for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905  (may be endless)
+            if key in running or key in held:
+                self._outbox.credit(1)
+                continue
+            run = Running(key, kind, payload or b"", failed, stop_at, checkpoint, has_steps)
+            running[key] = run
+            launch(run)
 
     def _set_off(self) -> None:
         if self._queue and self._spare is None:
             self._spare = self._new_spare()
-        if self._sweeper is None and (self._running or self._bursts):
+        if self._sweeper is None and self._running:
             self._sweep_due = self._loop.time() + SWEEP_SECONDS
             self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
             if self._alarm is not None:
@@ -361,7 +320,7 @@ class Runner(JobTasks):
 
     async def wait_idle(self) -> None:
         """Returns once nothing runs, or only what nothing can stop."""
-        while self._bursts or any(not run.is_hung for run in self._running.values()):
+        while any(not run.is_hung for run in self._running.values()):
             await self.wait_change()
 
     async def wait_change(self) -> None:

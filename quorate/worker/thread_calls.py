@@ -13,7 +13,8 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
-from ..context import current
+from ..context import CURRENT
+from .running import Running
 from .watchdog_process import CALL, CALLS_MAX, NAME_BYTES
 
 NO_CALL = bytes(CALL.size)
@@ -34,15 +35,22 @@ class ThreadCalls:
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Calls the function of the job that runs here."""
-        row = self._own.__dict__.setdefault("row", None)
-        if row is None:
-            row = self._own.row = next(self._rows)
-        memory, at = self._memory, row * CALL.size
+        own, memory = self._own, self._memory
+        try:
+            row, thread_id = own.place
+        except AttributeError:
+            row, thread_id = own.place = next(self._rows), threading.get_native_id()
         if memory is None or row >= CALLS_MAX:
             return function()
-        context = current()
-        name = context.name.encode()[:NAME_BYTES]
-        told = (threading.get_native_id(), *context.key, context.failures, context.stop_at, name)
+        # Most jobs never need their Context, so it is not created just for this.
+        get_context, at = CURRENT.get(), row * CALL.size
+        job = getattr(get_context, "__self__", None)
+        if isinstance(job, Running):
+            name = job.kind.name
+        else:
+            job = get_context()
+            name = job.name
+        told = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
         memory[at : at + CALL.size] = CALL.pack(*told)
         try:
             return function()

@@ -78,6 +78,9 @@ ONE_JOB_PER_CALL_STEPS = {
     "edge: result": about(1_215, 0.05),
 }
 
+# Of the worker's event loop, for one of four ordinary jobs that arrive together.
+WORKER_STEPS = {"plain": about(817, 0.12), "coroutine": about(724, 0.08)}
+
 # Of 100 functions that save 20 steps each, side by side.
 SAVED = {
     "entries": about(22),  # the submission, one for each step of all of them, their ends
@@ -128,7 +131,7 @@ STEPS = {
     "leader: the same, with a limit of one for each key": about(440.6),
     "leader: submit and assign, 10 at a time": about(938.5),
     "leader: submit and assign, one at a time": about(7272.0, 0.05),
-    "worker: run a no-op, 1,000 at a time": about(85.8),
+    "worker: run a no-op, 1,000 at a time": about(326.0),
     "worker: run a no-op, one at a time": about(1169.1),
     "worker: save a step, of 100 functions side by side": about(1830.1),
 }

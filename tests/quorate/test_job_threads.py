@@ -24,7 +24,8 @@ async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:
 
 async def test_no_function_waits_for_another_one() -> None:
     threads, all_run = JobThreads(), threading.Barrier(50)
-    await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(50)))
+    for _ in range(20):  # First the threads are new, later they are idle or about to become idle.
+        await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(50)))
     threads.close()
 
 

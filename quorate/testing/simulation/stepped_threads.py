@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...executors.job_threads import JobThreads
+from ...executors.job_threads import Future, JobThreads
 from ...executors.thread_call import ThreadStopped
 from .processes import PROCESS, Process
 
@@ -150,21 +150,23 @@ class SteppedThreads(JobThreads):
         super().__init__()
         self._turns = turns
 
-    def run(self, function: Callable[[], Any]) -> asyncio.Future[Any]:
+    def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
         begun: list[asyncio.Future[Any]] = []
         run = super().run
-        self._turns.go_on(lambda: begun.append(run(function)))
+        self._turns.go_on(lambda: begun.append(run(function, waiter)))
         return begun[0]
 
-    def _answer(self, ended: asyncio.Future[Any], function: Callable[[], Any]) -> None:
+    def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
         self._turns.begin()
         try:
-            super()._answer(ended, function)
+            super()._answer(ended, function, waiter)
         finally:
             self._turns.end()
 
-    def _tell(self, ended: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
-        super()._tell(ended, value, error)
+    def _tell(
+        self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
+    ) -> None:
+        super()._tell(ended, value, error, waiter)
         if isinstance(error, ThreadStopped) and not ended.cancelled():
             ended.exception()  # seen: nobody of a killed worker asks, and that would be logged
 

@@ -26,7 +26,7 @@ from quorate.worker.runner import Runner
 
 MINE: ContextVar[object] = ContextVar("mine", default="clean")
 SLOTS = 100
-logger = logging.getLogger("test_bursts")
+logger = logging.getLogger("test_shared_task")
 
 
 class Incomparable:
@@ -226,7 +226,7 @@ def test_jobs_that_came_together_end_like_lone_ones(
 
 
 async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
-    """Two times, as the first burst finds a worker that knows nothing of its task."""
+    """Two times, because the first group finds a worker that knows nothing of its task."""
     app = Scheduler("http://127.0.0.1:1")
     app.task(name="act")(act)
     runner = Runner(executors_for(app.tasks.values(), Tools(SLOTS)), ReportQueue(), SLOTS)
@@ -269,35 +269,3 @@ def test_a_factory_that_begins_tasks_at_once_holds_up_no_job() -> None:
 
     asyncio.run(run())
     assert sorted(ended) == sorted([*range(9)] * 2)
-
-
-@settings(deadline=None)
-@given(st.lists(st.sampled_from(["burst", "gives", "lone", "frames", "ack", "look", "restart"])))
-def test_results_of_bursts_are_told_and_held_like_others(steps: list[str]) -> None:
-    together, alone = ReportQueue(), ReportQueue()
-    together.columns = alone.columns = True
-    number, told = 0, [dict[int, Any](), dict[int, Any]()]
-    for step in steps:
-        job_ids = [*range(number, number := number + 3)]
-        for outbox, results in zip((together, alone), told, strict=True):
-            if step in ("burst", "gives"):
-                outputs: list[bytes | None] | None = [None, b"1", None] if step == "gives" else None
-                if outbox is together:
-                    outbox.done_alike(job_ids, [1] * 3, outputs, frees_slots=True)
-                else:
-                    for job_id, output in zip(job_ids, outputs or [None] * 3, strict=True):
-                        outbox.done((job_id, 1), output, None, frees_slot=True)
-            elif step == "lone":
-                outbox.done((job_ids[0], 1), None, None, frees_slot=True)
-            elif step == "frames":
-                now, credit = said(outbox)
-                results.update({**now, -1: credit})
-            elif step == "ack":
-                outbox.ack(outbox._seq)
-            elif step == "restart":
-                outbox.restart([(job_id, 1) for job_id in range(0, number, 4)], 5)
-        assert told[0] == told[1]
-        assert together.is_owed == alone.is_owed
-        if step == "look":
-            assert together.held == alone.held
-    assert together.held == alone.held

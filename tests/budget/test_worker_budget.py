@@ -1,0 +1,115 @@
+"""What ordinary jobs cost a worker: four arrive at a time, with several arguments and a result."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Any
+
+import msgspec
+import pytest
+from budget_table import WORKER_STEPS
+from steps import Steps
+from test_budgets import overruns
+
+from quorate import Scheduler
+from quorate.executors import Tools, executors_for
+from quorate.executors.job_threads import JobThreads
+from quorate.wire.frames.from_node import Assignment
+from quorate.worker import job_tasks, runner
+from quorate.worker.report_queue import ReportQueue
+from quorate.worker.running import Running
+from quorate.worker.thread_calls import ThreadCalls
+
+GROUP = 4
+ROUNDS = 10
+WORKER = ("quorate/worker/", "quorate/executors/", "quorate/application/", "quorate/payloads")
+PAYLOAD = b'{"order":7,"email":"ann@example.org","items":[{"sku":"s1","n":2}]}'
+app = Scheduler("http://127.0.0.1:1")
+
+
+@app.task()
+def plain(order: int, email: str, items: list[dict[str, Any]]) -> dict[str, int]:
+    return {"order": order, "n": len(items)}
+
+
+@app.task()
+async def coroutine(order: int, email: str, items: list[dict[str, Any]]) -> dict[str, int]:
+    return {"order": order, "n": len(items)}
+
+
+class Slots:
+    """A runner that is set up as by `quorate worker`, without a link."""
+
+    def __init__(self, tools: Tools) -> None:
+        tools.run_in_thread = ThreadCalls().run
+        self._outbox, self._ids = ReportQueue(), count(1)
+        self._outbox.columns = True
+        self._runner = runner.Runner(executors_for(app.tasks.values(), tools), self._outbox, GROUP)
+
+    async def run_group(self, name: str) -> None:
+        jobs = [Assignment(next(self._ids), 1, name, "default", PAYLOAD) for _ in range(GROUP)]
+        self._runner.start(jobs)
+        await self._runner.wait_idle()
+        (frame,) = self._outbox.frames()
+        kind, seq, job_ids, *_ = msgspec.msgpack.decode(frame)
+        assert (kind, len(job_ids)) == ("completed", GROUP)
+        self._outbox.ack(seq)
+
+
+@asynccontextmanager
+async def slots() -> AsyncIterator[Slots]:
+    tools = Tools(GROUP)
+    try:
+        yield Slots(tools)
+    finally:
+        await tools.close()
+
+
+async def steps_per_job(name: str) -> Steps:
+    """The cheapest group, as counted on the event loop's thread."""
+    rounds = [Steps() for _ in range(ROUNDS)]
+    async with slots() as worker:
+        for steps in rounds:
+            with steps.counting():
+                await worker.run_group(name)
+    return min(rounds, key=lambda steps: steps.total)
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
+def test_an_ordinary_job_takes_no_more_instructions_than_its_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(runner, "SWEEP_SECONDS", 3_600)
+    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", 3_600)
+    found = {name: asyncio.run(steps_per_job(name)) for name in app.tasks}
+    measured = {name: steps.within(*WORKER) / GROUP for name, steps in found.items()}
+    print(measured)
+    grown = overruns(measured, WORKER_STEPS)
+    assert grown == {}, {name: found[name].dearest(10) for name in grown}
+
+
+@pytest.mark.parametrize("name", app.tasks)
+async def test_a_job_that_does_not_use_its_context_gets_none(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Running, "_make")
+    async with slots() as worker:
+        await worker.run_group(name)
+
+
+async def test_calls_in_sequence_wake_only_the_thread_that_ran_last() -> None:
+    threads, all_run = JobThreads(), threading.Barrier(GROUP)
+    await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(GROUP)))
+    used = set()
+    async with asyncio.timeout(60):
+        for _ in range(ROUNDS):
+            while len(threads._idle) < GROUP:  # noqa: ASYNC110  (a thread parks without a signal)
+                await asyncio.sleep(0.001)
+            used.add(await threads.run(threading.get_ident))
+    threads.close()
+    assert len(used) == 1
