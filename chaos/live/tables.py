@@ -76,7 +76,7 @@ class Telling(Port):
         self._first, self._last = 0, last
 
     def report_log(self, context: Context, text: str) -> None:
-        if text.startswith("goes on after id "):
+        if text.startswith("Resuming after id "):
             self._first = int(text.rpartition(" ")[2])
 
     def report_progress(
@@ -94,8 +94,8 @@ def plant(mutant: str) -> None:
 
     def apart(target: Any, progress: Any) -> None:
         hold(target, progress)
-        target._store.commit()
-        target._store.begin()
+        target.store.commit()
+        target.store.begin()
 
     writing.Target._hold = apart  # type: ignore[method-assign]
 

@@ -1,8 +1,12 @@
-"""Loads of tables without gaps or doubles, between databases and files.
+"""Copies tables between SQLite, PostgreSQL, DuckDB, CSV and Parquet, incrementally or as a whole.
 
-from quorate.tables import copy
+    from quorate.tables import copy
 
-copy("sqlite:///shop.db#orders", "duckdb:///warehouse.db#orders", by="id")
+    copy("sqlite:///shop.db#orders", "duckdb:///warehouse.db#orders", by="id")
+
+A load (`loads`) reads a batch in cursor order (`reading`), transforms it and converts its values
+(`rows`, `kinds`), and commits it together with the cursor (`writing`). `stores` holds what differs
+between databases. DuckDB reads and writes all files (`files`, `csv_files`).
 """
 
 from .copying import copy, copy_async, start_anew

@@ -1,252 +1,323 @@
-"""CSV as people, Windows and spreadsheets save it, as a relation of DuckDB.
+"""Opens a CSV file as a DuckDB relation, in the forms that people, Windows and spreadsheets save.
 
-Only what is certain is guessed: 01234 stays text, and so does 3,50 until somebody says that a comma
-is the decimal mark. Where a file can be read in two ways, the message names the option.
+This module detects the encoding, the delimiter and the header. A file that is broken, or that can
+be read in two ways, is refused with the number of the line and the option that resolves it.
 """
 
 from __future__ import annotations
 
-import csv
 import gzip
 import io
 import re
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from glob import escape
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .csv_records import Malformed, Record, records
+from .csv_types import DAY, NUMBER, TIME, AmbiguousNumber, WantedKind, check_thousands, expressions
 from .errors import LoadRefused
-from .stores import Store, quoted
+from .stores import Store, literal, quoted
 
 DELIMITERS = ",;\t|"
-SAMPLE_BYTES, SAMPLE_ROWS, BLOCK = 256 * 1024, 10_000, 1 << 20
-MARKS = ((b"\xef\xbb\xbf", "utf-8-sig"), (b"\xff\xfe", "utf-16"), (b"\xfe\xff", "utf-16"))
-_NUMBER = {
-    ".": r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?",
-    ",": r"-?(0|[1-9][0-9]*|[1-9][0-9]{0,2}(\.[0-9]{3})+)(,[0-9]+)?",
-}
-_DAY, _TIME = "[0-9]{4}-[0-9]{2}-[0-9]{2}", r"[ T][0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]{1,6})?)?"
-EXACT_CHARACTERS = 17  # of a number that a DOUBLE keeps
+SAMPLE_CHARACTERS, SAMPLE_RECORDS = 256 * 1024, 1_000
+BYTE_ORDER_MARKS = (
+    (b"\xef\xbb\xbf", "utf-8"), (b"\xff\xfe\0\0", "utf-32"), (b"\xff\xfe", "utf-16"),
+    (b"\xfe\xff", "utf-16"),
+)  # fmt: skip
+_VALUE = re.compile(f"{NUMBER['.']}|{NUMBER[',']}|0[0-9]+|{DAY}({TIME}.*)?")
+_YEAR = re.compile("(19|20)[0-9]{2}")
 
 
 class CSV(NamedTuple):
-    """A source with what its file does not tell. `names`: of the columns, where the first line has
-    none. `skip`: lines above them."""
+    """A CSV file as a source, with the options that cannot be detected.
+
+    `delimiter`: the character between columns. By default it is detected.
+    `encoding`: needed unless the file is UTF-8 or starts with a byte order mark.
+    `decimal`: "." or ",". By default it is ".", and a file that leaves doubt is refused.
+    `names`: the names of the columns, for a file without a header line.
+    `skip`: the number of lines to ignore at the start, such as a title."""
 
     path: str
     delimiter: str = ""
     encoding: str = ""
-    decimal: str = "."
+    decimal: str = ""
     names: Sequence[str] = ()
     skip: int = 0
 
 
 class _Shape(NamedTuple):
-    """How DuckDB is to read a file. `names` has a name for each column, those `left_out` too."""
+    """How to read a UTF-8 file. `optional` is a nameless last column, dropped if it is empty."""
 
-    path: str
+    path: Path
     delimiter: str
     skip: int
     has_header: bool
     names: Sequence[str]
-    left_out: Sequence[str] = ()
+    optional: str = ""
+
+    def records(self) -> Iterator[Record]:
+        """Yield the records after the header."""
+        with _text(self.path) as lines:
+            found = records(islice(lines, self.skip, None), self.delimiter, self.skip + 1)
+            yield from islice(found, int(self.has_header), None)
 
 
-def relation_of(store: Store, file: CSV, folder: Path) -> str:
-    """`folder`: for a copy, if the file is written in another way than DuckDB reads."""
-    if file.decimal not in _NUMBER:
-        raise ValueError(f"the decimal mark is '.' or ',', not {file.decimal!r}")
-    path, sample = _readable(file, folder)
-    lines = sample.split("\n")
-    skip = file.skip
-    if skip < len(lines) and (told := re.fullmatch(r"sep=(.)\r?", lines[skip])):
-        file, skip = file._replace(delimiter=file.delimiter or told[1]), skip + 1  # Excel's own
-    while skip < len(lines) - 1 and not lines[skip].strip():
-        skip += 1
-    text = "\n".join(lines[skip:])
-    delimiter = file.delimiter or _delimiter(text, file.path)
-    names, left_out = (file.names, ()) if file.names else _header(text, delimiter, file.path)
-    shape = _Shape(path, delimiter, skip, not file.names, names, left_out)
+def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:
+    """Return a query for the file's rows. `folder` takes a copy if DuckDB cannot read the file."""
+    if file.decimal not in ("", *NUMBER):
+        raise ValueError(f"`decimal` must be '.' or ',', not {file.decimal!r}.")
+    if file.skip < 0:
+        raise ValueError(f"`skip` must not be negative, but is {file.skip}.")
     try:
-        return _relation(store, shape, file.decimal)
-    except store.row_errors:
-        clean = folder / "clean.csv"
-        _rewrite(shape, file, clean)
-        shape = shape._replace(path=str(clean), delimiter=",", skip=0, has_header=False)
-        return _relation(store, shape, file.decimal)
+        return _relation_of(store, file, folder, wanted)
+    except Malformed as error:
+        raise LoadRefused(f"{file.path}, {error}.") from error
+    except (OSError, EOFError, zlib.error) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise LoadRefused(f"{file.path} cannot be read: {reason}.") from error
 
 
-def _relation(store: Store, shape: _Shape, decimal: str) -> str:
-    columns = ", ".join(f"{_literal(name)}: 'VARCHAR'" for name in shape.names)
-    raw = (
-        f"read_csv({_literal(shape.path)}, columns = {{{columns}}}, "
-        f"delim = {_literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
-        f"skip = {shape.skip}, auto_detect = false, quote = '\"', escape = '\"', nullstr = '', "
-        "allow_quoted_nulls = false)"
+def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:
+    shape, sample = _detect(file, _as_utf8(file, folder))
+    # Where a comma is the decimal mark, spreadsheets use another delimiter.
+    may_group = not file.decimal and (
+        shape.delimiter == ";" or (shape.delimiter != "," and bool(re.search(r"\d,\d", sample)))
     )
-    names = [name for name in shape.names if name not in shape.left_out]
-    casts = [_cast(store, raw, name, decimal) for name in names]
-    expressions = _certain(store, raw, names, casts)
-    # Spreadsheets save empty rows as a line of delimiters.
-    some = " OR ".join(f"{quoted(name)} IS NOT NULL" for name in names)
-    return f"(SELECT {', '.join(expressions)} FROM {raw} WHERE {some})"
+
+    def relation(shape: _Shape) -> str:
+        raw, names = _raw(shape), list(shape.names)
+        if shape.optional:
+            used = f"SELECT 1 FROM {raw} WHERE trim({quoted(shape.optional)}) <> '' LIMIT 1"
+            names = names if store.ask(used) else names[:-1]
+        if may_group:
+            check_thousands(store, raw, names, wanted)
+        columns = expressions(store, raw, names, file.decimal or ".", wanted)
+        # Spreadsheets save an empty row as a line of delimiters.
+        some = " OR ".join(f"{quoted(name)} IS NOT NULL" for name in names)
+        return f"(SELECT {', '.join(columns)} FROM {raw} WHERE {some})"
+
+    try:
+        if _starts_plainly(shape):
+            with suppress(*store.row_errors):
+                return relation(shape)
+        return relation(_rewritten(shape, folder / "clean.csv"))
+    except AmbiguousNumber as error:
+        name, value = error.args
+        at = shape.names.index(name)
+        line = next(each.line for each in shape.records() if each.texts[at : at + 1] == [value])
+        raise Malformed(
+            f"line {line}: the point in {value} (column {name!r}) could be a decimal point or a "
+            "thousands separator. Pass CSV(path, decimal='.') for the first, or decimal=',' for "
+            "the second"
+        ) from None
+    except store.row_errors as error:
+        raise LoadRefused(f"{file.path} cannot be read as CSV: {error}") from error
 
 
-def _rewrite(shape: _Shape, file: CSV, clean: Path) -> None:
-    """Python takes more than DuckDB, more slowly: mixed ends of lines, and lines of spaces."""
-    source_path = Path(shape.path if Path(shape.path).exists() else file.path)
+def _starts_plainly(shape: _Shape) -> bool:
+    """Return whether DuckDB can be trusted with the lines before the first row.
+
+    It takes the first line break for the file's line ending. If that one is inside a heading, or
+    differs from the others, DuckDB finds no rows and reports no error."""
+    with _text(shape.path) as lines:
+        start = list(islice(lines, shape.skip + 2))
+    endings = {line[len(line.rstrip("\r\n")) :] for line in start} - {""}
+    if len(endings) > 1 or any('"' in line or not line.strip() for line in start[: shape.skip]):
+        return False
+    try:
+        return bool([*records(start[shape.skip : shape.skip + 1], shape.delimiter)])
+    except Malformed:
+        return False
+
+
+def _raw(shape: _Shape) -> str:
+    columns = ", ".join(f"{literal(name)}: 'VARCHAR'" for name in shape.names)
+    return (
+        f"read_csv({literal(escape(str(shape.path)))}, columns = {{{columns}}}, "
+        f"delim = {literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
+        f"skip = {shape.skip}, auto_detect = false, quote = '\"', escape = '\"', nullstr = '', "
+        "allow_quoted_nulls = false, hive_partitioning = false)"
+    )
+
+
+def _rewritten(shape: _Shape, clean: Path) -> _Shape:
+    """Find the fault in a file that DuckDB cannot read, or else copy it into a plain form.
+
+    Mixed line endings and lines of spaces are no faults."""
     width = len(shape.names)
-    try:
-        with (
-            _opened(source_path)(source_path, "rt", encoding="utf-8-sig", newline="") as source,
-            clean.open("w", encoding="utf-8", newline="") as target,
-        ):
-            for _ in range(shape.skip):
-                source.readline()
-            rows = csv.reader(source, delimiter=shape.delimiter)
-            write = csv.writer(target).writerow
-            for number, row in enumerate(rows):
-                if len(row) != width and any(cell.strip() for cell in row):
-                    raise LoadRefused(
-                        f"{file.path}, line {shape.skip + rows.line_num}: {len(row)} columns, "
-                        f"where there are {width} names"
-                    )
-                if len(row) == width and (number or not shape.has_header):
-                    write(row)
-    except UnicodeError as error:
-        raise LoadRefused(
-            f"{file.path} is not in UTF-8: say its encoding, as in CSV({file.path!r}, "
-            "encoding='cp1252') for what Excel saves on Windows"
-        ) from error
-    except csv.Error as error:
-        raise LoadRefused(f"{file.path}: {error}") from error
+    with clean.open("w", encoding="utf-8", newline="") as target:
+        target.write("," * (width - 1) + "header\n")
+        for line, cells in shape.records():
+            if any(cells[width:]) or len(cells) < width - bool(shape.optional):
+                raise Malformed(
+                    f"line {line}: {len(cells)} {'column' if len(cells) == 1 else 'columns'}, "
+                    f"where there are {width} names. Correct the line, and put quotes around "
+                    f"values that contain {shape.delimiter!r}"
+                )
+            row = ("" if cell is None else quoted(cell) for cell in [*cells, None][:width])
+            target.write(",".join(row) + "\n")
+    return shape._replace(path=clean, delimiter=",", skip=0, has_header=True)
 
 
-def _opened(path: Path) -> Any:
-    return gzip.open if path.suffix == ".gz" else Path.open
+def _opener(path: Path) -> Any:
+    return gzip.open if path.suffix.lower() == ".gz" else Path.open
 
 
-def _readable(file: CSV, folder: Path) -> tuple[str, str]:
-    """Where DuckDB can read it, and how it begins."""
+def _text(path: Path) -> Any:
+    return _opener(path)(path, "rt", encoding="utf-8-sig", errors="surrogateescape", newline="")
+
+
+def _as_utf8(file: CSV, folder: Path) -> Path:
+    """Return the path of the file, or of a copy in UTF-8."""
     path = Path(file.path)
-    opened = _opened(path)
-    try:
-        with opened(path, "rb") as source:
-            start = source.read(SAMPLE_BYTES)
-    except OSError as error:
-        raise LoadRefused(f"{path}: {error.strerror or error}") from error
-    marked = next((name for mark, name in MARKS if start.startswith(mark)), "")
+    with _opener(path)(path, "rb") as source:
+        start = source.read(4)
+        while path.suffix.lower() == ".gz" and source.read(1 << 20):
+            pass  # This raises for a truncated archive, which DuckDB may take for a shorter file.
+    marked = next((name for mark, name in BYTE_ORDER_MARKS if start.startswith(mark)), "")
     encoding = marked or file.encoding or "utf-8"
     if encoding.lower().replace("_", "-") in ("utf-8", "utf-8-sig", "utf8"):
-        text = io.TextIOWrapper(io.BytesIO(start), "utf-8-sig", errors="replace").read()
-        return escape(file.path), text
-    copy = folder / "source.csv"
+        if b"\0" in start:
+            raise Malformed(
+                "line 1: the text has NUL bytes. If it is UTF-16, pass CSV(path, "
+                "encoding='utf-16-le')"
+            )
+        return path
+    copy = folder / "utf-8.csv"
     try:
         with (
-            opened(path, "rt", encoding=encoding, newline="") as source,
+            _opener(path)(
+                path, "rt", encoding=encoding, errors="surrogateescape", newline=""
+            ) as source,
             copy.open("w", encoding="utf-8", newline="") as target,
         ):
-            while block := source.read(BLOCK):
-                target.write(block)
+            for number, line in enumerate(source, 1):
+                try:
+                    target.write(line)
+                except UnicodeError:  # The line has bytes that were not decoded.
+                    raise Malformed(
+                        f"line {number}: the text is not {encoding}. Correct `encoding`"
+                    ) from None
     except (LookupError, UnicodeError) as error:
-        raise LoadRefused(f"{path} is not in the encoding {encoding}: {error}") from error
-    with copy.open(encoding="utf-8") as source:
-        return str(copy), source.read(SAMPLE_BYTES).removeprefix("\ufeff")
+        raise LoadRefused(f"{path} cannot be read in the encoding {encoding}: {error}.") from error
+    return copy
 
 
-def _rows(text: str, delimiter: str) -> list[list[str]]:
-    """The last one may be cut."""
-    rows = [
-        row
-        for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
-        if any(map(str.strip, row))
-    ]
-    return rows[:-1] if len(text) >= SAMPLE_BYTES // 4 else rows
+def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
+    """Return the file's shape, and the sample of its first lines from which that was detected."""
+    skip, delimiter = file.skip, file.delimiter
+    with _text(path) as source:
+        for line in islice(source, skip, None):
+            if excel := re.fullmatch(r'"?sep=(.)"?', line.rstrip("\r\n")):
+                delimiter = delimiter or excel[1]
+            elif line.strip(" \r\n" + DELIMITERS):
+                break
+            skip += 1
+        else:
+            if file.names:
+                return _Shape(path, delimiter or ",", skip, False, file.names), ""
+            raise LoadRefused(f"{file.path} is empty. A CSV file needs at least a header line.")
+        sample = line + source.read(SAMPLE_CHARACTERS) + source.readline()
+    delimiter = delimiter or _delimiter(sample, skip + 1)
+    rows = _sampled(sample, delimiter, skip + 1)
+    if not rows:  # The first record is malformed, which raises here.
+        rows = [next(_Shape(path, delimiter, skip, False, ()).records())]
+    if file.names:
+        _check_distinct(file.names, rows[0].line)
+        if rows[0].texts == list(file.names):
+            raise Malformed(
+                f"line {skip + 1}: this line repeats `names` and would be loaded as a row. Remove "
+                f"`names`, or add skip={skip + 1}"
+            )
+        return _Shape(path, delimiter, skip, False, file.names), sample
+    names = _header(rows)
+    optional = "" if rows[0].texts[-1] else names[-1]
+    return _Shape(path, delimiter, skip, True, names, optional), sample
 
 
-def _delimiter(text: str, path: str) -> str:
-    """The one that gives all rows the same number of columns."""
-    fitting = []
-    for delimiter in DELIMITERS:
-        widths = {len(row) for row in _rows(text, delimiter)}
-        if len(widths) == 1 and widths != {1}:
-            fitting.append(delimiter)
-    if len(fitting) > 1 or (not fitting and any(mark in text for mark in DELIMITERS)):
-        raise LoadRefused(
-            f"{path}: its rows do not tell what parts their columns: say CSV(path, delimiter=';'), "
-            "and skip=1 if there is a title above the names"
+def _sampled(sample: str, delimiter: str, first_line: int) -> list[Record]:
+    """Return the records before the first fault. A fault is reported when the file is read."""
+    found: list[Record] = []
+    try:
+        lines = io.StringIO(sample, newline="")
+        for record in islice(records(lines, delimiter, first_line), SAMPLE_RECORDS):
+            found.append(record)
+    except Malformed:
+        pass
+    return found
+
+
+def _delimiter(sample: str, first_line: int) -> str:
+    """Choose the delimiter that splits the first line, and the most other lines in the same way."""
+    sampled = {each: _sampled(sample, each, first_line) for each in DELIMITERS}
+    scores = {
+        delimiter: sum(len(row.cells) == len(rows[0].cells) for row in rows)
+        for delimiter, rows in sampled.items()
+        if rows and len(rows[0].cells) > 1
+    }
+    best = [delimiter for delimiter, score in scores.items() if score == max(scores.values())]
+    if len(best) > 1:
+        raise Malformed(
+            f"line {first_line}: both {best[0]!r} and {best[1]!r} could separate the columns. Name "
+            f"the delimiter, as in CSV(path, delimiter={best[1]!r})"
         )
-    return fitting[0] if fitting else ","
+    if best:
+        return best[0]
+    for delimiter, rows in sampled.items():
+        if wide := next((row for row in rows if len(row.cells) > 1), None):
+            raise Malformed(
+                f"line {wide.line}: {delimiter!r} separates columns here, but not in line "
+                f"{first_line}. If there is a title above the header, pass CSV(path, "
+                f"skip={wide.line - 1}). If the file has one column, pass a `delimiter` that it "
+                "does not contain"
+            )
+    return ","
 
 
-def _header(text: str, delimiter: str, path: str) -> tuple[list[str], list[str]]:
-    """The names, and those of columns that are only there as lines end with a delimiter."""
-    rows = _rows(text, delimiter)
-    if not rows:
-        raise LoadRefused(f"{path} is empty")
-    names = [name.strip() or f"column{at}" for at, name in enumerate(rows[0], 1)]
-    nameless = [at for at, name in enumerate(rows[0]) if not name.strip()]
-    if len(nameless) > 1:
-        raise LoadRefused(
-            f"{path}: its first line has no names for {len(nameless)} columns: say CSV(path, "
-            "skip=1) if that is a title, or names=[...]"
+def _header(rows: Sequence[Record]) -> list[str]:
+    line, headings = rows[0].line, rows[0].texts
+    below = [row.texts for row in rows[1:] if len(row.cells) == len(headings)]
+    is_title = headings[1:] == [""] and any(row[1] for row in below)
+    if headings.count("") > 1 or is_title:
+        raise Malformed(
+            f"line {line}: some columns have no name. If this line is a title, pass CSV(path, "
+            f"skip={line}). Otherwise pass names=[...] as well"
         )
-    is_end = nameless == [len(names) - 1] and not any(row[-1].strip() for row in rows[1:])
-    doubled = {name for name in names if [each.lower() for each in names].count(name.lower()) > 1}
-    if doubled:
-        raise LoadRefused(f"{path} has two columns {min(doubled)!r}: say CSV(path, names=[...])")
-    return names, names[-1:] if is_end else []
-
-
-class _Cast(NamedTuple):
-    """An expression, and the condition under which it loses nothing."""
-
-    value: str
-    condition: str
-
-
-def _cast(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
-    """What the first rows look like; None for text."""
-    column = f"trim({quoted(name)})"
-    number = f"replace(replace({column}, '.', ''), ',', '.')" if decimal == "," else column
-    kinds = (
-        ("-?(0|[1-9][0-9]{0,17})", column, "BIGINT", ""),
-        (_NUMBER[decimal], number, "DOUBLE", f" AND length({column}) <= {EXACT_CHARACTERS}"),
-        ("(?i:true|false)", column, "BOOLEAN", ""),
-        (_DAY, column, "DATE", ""),
-        (_DAY + _TIME, column, "TIMESTAMP", ""),
-        (_DAY + _TIME + "(Z|[+-][0-9]{2}:?[0-9]{2})", column, "TIMESTAMPTZ", ""),
-    )
-    casts = [
-        _Cast(
-            f"CAST({value} AS {kind})",
-            f"regexp_full_match({column}, {_literal(pattern)}) "
-            f"AND TRY_CAST({value} AS {kind}) IS NOT NULL{more}",
+    if value := _value_in_header(headings, below):
+        raise Malformed(
+            f"line {line}: {value!r} looks like a value, not like the name of a column. If the "
+            f"file has no header, pass CSV(path, names=[...]). If this is the header, add "
+            f"skip={line} to that"
         )
-        for pattern, value, kind, more in kinds
-    ]
-    asked = ", ".join(f"bool_and({cast.condition})" for cast in casts)
-    first = f"(SELECT {quoted(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
-    (found,) = store.ask(f"SELECT {asked} FROM {first} WHERE {column} <> ''")
-    return next((cast for cast, fits in zip(casts, found, strict=True) if fits), None)
+    names = [name or f"column{at}" for at, name in enumerate(headings, 1)]
+    _check_distinct(names, line)
+    return names
 
 
-def _certain(
-    store: Store, raw: str, names: Sequence[str], casts: Sequence[_Cast | None]
-) -> list[str]:
-    """What all rows agree with."""
-    asked = ", ".join(
-        f"bool_and(trim({quoted(name)}) = '' OR {cast.condition})" if cast else "bool_and(false)"
-        for name, cast in zip(names, casts, strict=True)
-    )
-    (found,) = store.ask(f"SELECT {asked} FROM {raw}")
-    return [
-        f"CASE WHEN trim({quoted(name)}) <> '' THEN {cast.value} END AS {quoted(name)}"
-        if cast and fits
-        else quoted(name)
-        for name, cast, fits in zip(names, casts, found, strict=True)
-    ]
+def _value_in_header(headings: Sequence[str], below: Sequence[Sequence[str]]) -> str:
+    """Return a heading that suggests that the first line is a row, or "" if it is a header."""
+    suspect = ""
+    for at, heading in enumerate(headings):
+        values = [row[at] for row in below if row[at]]
+        if not _VALUE.fullmatch(heading):
+            if heading and values and all(map(_VALUE.fullmatch, values)):
+                return ""  # A word above numbers or dates proves a header.
+            continue
+        # Reports have years or dates as headings, above values of another form.
+        form = next((each for each in (_YEAR, re.compile(DAY)) if each.fullmatch(heading)), None)
+        if form is None or any(map(form.fullmatch, values)):
+            suspect = suspect or heading
+    return suspect
 
 
-def _literal(text: str) -> str:
-    return "'" + text.replace("'", "''") + "'"
+def _check_distinct(names: Sequence[str], line: int) -> None:
+    lowered = [name.lower() for name in names]
+    if doubled := next((name for name in names if lowered.count(name.lower()) > 1), None):
+        raise Malformed(
+            f"line {line}: two columns are named {doubled!r}. Pass distinct names with CSV(path, "
+            "names=[...]), and skip the header with `skip`"
+        )

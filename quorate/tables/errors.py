@@ -1,10 +1,11 @@
-"""What ends a load that trying again would not help."""
+"""The error for a load that a retry would not fix."""
 
 from ..errors import NonRetryable
 
 
 class LoadRefused(NonRetryable):
-    """The tables do not fit together, too many rows were rejected, or a newer load has taken over.
-    What was committed before stays, and the next load goes on after it."""
+    """The load cannot continue without losing or changing data, or a newer load has taken over.
+
+    Batches that were committed earlier stay in the target, and the next load resumes after them."""
 
     code = "load_refused"

@@ -1,79 +1,106 @@
-"""What a column holds, whatever its database calls that, and how values become it without loss.
+"""Column types that are independent of a database, and conversion of values without loss.
 
-A `Kind` is read from the type that a database names. A value that its column cannot hold as it is
-raises ValueError, as databases would round it or read another moment in silence.
+Each store maps the types in its catalogue to a `Kind`. `converted` raises ValueError for a value
+that a column of that kind cannot hold exactly, because a database would round it without an error.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import re
+import struct
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, date, datetime, time
-from decimal import Decimal, InvalidOperation
+from decimal import MAX_PREC, Context, Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import msgspec
+
 INTEGER_MAX = 2**63 - 1
-EXACT_FLOAT_MAX = 2**53
-ENDLESS = ("infinity", "-infinity")
+FLOAT_DIGITS = 15  # A 64-bit float preserves every decimal number with this many digits.
+MICROSECONDS, NANOSECONDS = 6, 9  # digits after the second
+INFINITE = ("infinity", "-infinity")
+DATES = ("date", "timestamp", "timestamptz")
+NUMBERS = ("integer", "decimal", "double", "single")
+_UNROUNDED = Context(prec=MAX_PREC)
 
 
 class Kind(NamedTuple):
-    """`name` is "" as long as only values can tell. Digits are 0 where there is no bound."""
+    """A column type. Most names are those of SQL. These are not:
+
+    * "": the column has no declared type, so its values decide.
+    * "single": a 32-bit float.
+    * "nested": an array, list, struct or map. Its values travel as JSON text.
+    * "other": a type that only its database understands. Its values travel as text.
+    * "verbatim": source and target have the same type, so its text needs no conversion.
+    """
 
     name: str
-    digits: int = 0
-    scale: int = 0
+    digits: int = 0  # The precision of a decimal or the length of a text. 0 means unlimited.
+    scale: int = 0  # The decimal places of a decimal.
+    fraction: int = MICROSECONDS  # The digits after the second in a time or timestamp.
+    element: Kind | None = None  # The kind of the elements of a PostgreSQL array.
 
 
 class Column(NamedTuple):
-    """`type` is how its database writes it."""
+    """A column. `type` is the type's name in the column's own database."""
 
     name: str
     kind: Kind
     type: str = ""
 
 
-# The first that fits a type's name; what is in none of them is text.
-_NAMED = (
-    (r".*\[.*\]|(struct|map|list|union|array|variant)\b.*", "nested"),
-    (r"(interval|point|geometry|money|bit)\b.*", "text"),
-    (r"timestamptz.*|timestamp.* with time zone|datetimeoffset", "timestamptz"),
-    (r"(timestamp|datetime).*", "timestamp"),
+class Inexact(ValueError):
+    """The value is of the right type, but the column would change it."""
+
+
+# Whole type names, without the part in parentheses.
+_SQL_NAMES = (
+    (r"timestamptz|timestamp with time zone|datetimeoffset", "timestamptz"),
+    (r"timestamp(_s|_ms|_us|_ns| without time zone)?|datetime2?", "timestamp"),
     (r"date", "date"),
-    (r"time(\(\d\))?( without time zone)?", "time"),
-    (r"bool.*", "boolean"),
-    (r"json.*", "json"),
+    (r"time(_ns| without time zone)?", "time"),
+    (r"bool(ean)?", "boolean"),
+    (r"jsonb?", "json"),
     (r"uuid|uniqueidentifier", "uuid"),
-    (r"blob|bytea|bytes|.*binary.*", "bytes"),
-    (r"u?hugeint|ubigint|bignum|numeric.*|decimal.*|number.*", "decimal"),
-    (r".*int.*|.*serial|long", "integer"),
-    (r"real|float.*|double.*", "double"),
+    (r"blob|bytea|bytes|(var)?binary", "bytes"),
+    (r"numeric|decimal|number|bignum|u?hugeint|ubigint", "decimal"),
+    (
+        r"(unsigned )?u?(tiny|small|medium|big ?)?int(eger|[1248]|16|32|64)?( unsigned)?"
+        r"|(small|big)?serial|long",
+        "integer",
+    ),
+    (r"real|float(4|8|32|64)?|double( precision)?", "double"),
+    (r"(tiny|medium|long|n)?text|string|clob|n?(var)?char2?|character( varying)?", "text"),
 )
-_DIGITS = re.compile(r"\((\d+)(?:\s*,\s*(-?\d+))?\)")
+_MODIFIERS = re.compile(r"\s*\(\s*(\d+)\s*(?:,\s*(-?\d+)\s*)?\)")
 
 
 def kind_of(type_name: str) -> Kind:
-    """Of a type as SQLite, DuckDB or PostgreSQL names it."""
+    """Return the kind of a standard SQL type name. Any other name gives the kind "other"."""
     text = " ".join(type_name.lower().split())
-    if not text:
-        return Kind("")
-    name = next((name for pattern, name in _NAMED if re.fullmatch(pattern, text)), "text")
+    bare = _MODIFIERS.sub("", text)
+    name = next((name for pattern, name in _SQL_NAMES if re.fullmatch(pattern, bare)), "other")
+    if bare.endswith("_ns") and name != "other":
+        return Kind(name, fraction=NANOSECONDS)
     if name != "decimal":
         return Kind(name)
-    if "int" in text:
+    if bare.endswith("int"):
         return Kind(name, 38)
-    found = _DIGITS.search(text)
+    found = _MODIFIERS.search(text)
     return Kind(name, int(found[1]), int(found[2] or 0)) if found else Kind(name)
 
 
-def kind_told(type_name: str) -> Kind:
-    """Of a type that a user names: what nobody knows is a mistake."""
+def requested_kind(type_name: str) -> Kind:
+    """Return the kind of an entry of `types`. Raises ValueError for an unknown name."""
     kind = kind_of(type_name)
-    is_text = re.search("char|text|string", type_name.lower()) is not None
-    if kind.name in ("", "nested") or (kind.name == "text" and not is_text):
-        raise ValueError(f"{type_name!r} is no type of a column: write BIGINT, DECIMAL(12, 2), ...")
+    if kind.name == "other":
+        raise ValueError(
+            f"{type_name!r} is not a supported column type. In `types`, use a standard SQL type "
+            "such as BIGINT, DECIMAL(12, 2), DOUBLE, TEXT or TIMESTAMP."
+        )
     return kind
 
 
@@ -85,7 +112,7 @@ _OF_TYPES = {
 
 
 def kind_of_values(values: Iterable[Any]) -> Kind:
-    """Of a column that nobody has declared."""
+    """Infer the kind of a column without a declared type."""
     found = [value for value in values if value is not None]
     names = {_OF_TYPES.get(kind, "text") for kind in set(map(type, found))}
     if names == {"integer"} and any(abs(value) > INTEGER_MAX for value in found):
@@ -97,81 +124,144 @@ def kind_of_values(values: Iterable[Any]) -> Kind:
     return Kind(names.pop()) if len(names) == 1 else Kind("text")
 
 
-_TAKEN: dict[str, frozenset[type]] = {
-    "timestamptz": frozenset({datetime, type(None)}),
-    "json": frozenset({str, type(None)}),  # which the database looks at itself
-    "nested": frozenset({str, list, dict, type(None)}),
-}
+def decimal_size(values: Iterable[Any]) -> tuple[int, int]:
+    """Return the most digits that the numbers among `values` need before and after the point."""
+    before = after = 0
+    for value in values:
+        try:
+            number = _number(value)
+        except (ValueError, ArithmeticError):
+            continue
+        if number.is_finite() and number:
+            before, after = max(before, number.adjusted() + 1), max(after, _places(number))
+    return before, after
 
 
-def taken_as_is(kind: Kind, source: Kind) -> frozenset[type]:
-    """Types whose values need no look: a batch has as many as rows times columns."""
+_NULL = frozenset({type(None)})
+
+
+def unchecked_types(kind: Kind, source: Kind) -> frozenset[type]:
+    """Return the Python types whose values always fit a column of this kind."""
     if kind.name == "decimal":
-        is_safe = source.name == "decimal" and source.digits > 0 and source.scale <= kind.scale
-        return frozenset({int, Decimal, type(None)} if is_safe else {int, type(None)})
-    if kind.name in ("timestamp", "timestamptz") and kind.name != source.name:
-        return frozenset({type(None)})
-    return _TAKEN.get(kind.name) or frozenset(
-        {type(None), *(known for known, name in _OF_TYPES.items() if name == kind.name)}
-    )
+        is_wider = not kind.digits or (
+            source.name == "decimal"
+            and source.digits > 0
+            and source.scale <= kind.scale
+            and source.digits - source.scale <= kind.digits - kind.scale
+        )
+        return _NULL | {Decimal} if is_wider else _NULL
+    if kind.name in ("json", "other", "verbatim"):  # The database validates these.
+        return _NULL | {str}
+    if kind.name in ("time", "timestamp", "timestamptz") or kind.digits:
+        return _NULL
+    return _NULL | {known for known, name in _OF_TYPES.items() if name == kind.name}
 
 
-_NUMBERS = frozenset({int, float, type(None)})
-_WHOLE = frozenset({int, type(None)})
-_TEXTS = frozenset({str, type(None)})
-EXACT_DIGITS = 15  # of a float
+_LONG_FRACTION = re.compile(r"[.,]\d{6}(\d*[1-9])")
 
 
-def quickly(values: Sequence[Any], types: set[type], kind: Kind) -> Sequence[Any] | None:
-    """All values of a column at once, for what SQLite has instead of types of its own. None: they
-    need a look each."""
-    if kind.name == "boolean" and types <= _WHOLE and set(values) <= {0, 1, None}:
+def converted_column(values: Sequence[Any], types: set[type], kind: Kind) -> Sequence[Any] | None:
+    """Convert a whole column in the common cases. This is a fast path for `converted`.
+
+    Returns None if the values have to be converted one by one."""
+    types = types - _NULL
+    if kind.name == "boolean" and types <= {int} and set(values) <= {0, 1, None}:
         return values
-    if kind.name == "decimal" and types <= _NUMBERS and 0 < kind.digits <= EXACT_DIGITS:
-        scale = kind.scale
-        is_exact = all(value is None or round(value, scale) == value for value in values)
+    if kind.name == "text" and types <= {str}:
+        return values if max(map(len, filter(None, values)), default=0) <= kind.digits else None
+    if kind.name == "decimal" and types <= {int, float} and 0 < kind.digits <= FLOAT_DIGITS:
+        scale, limit = kind.scale, 10 ** (kind.digits - kind.scale)
+        is_exact = all(
+            value is None or (-limit < value < limit and round(value, scale) == value)
+            for value in values
+        )
         return values if is_exact else None
-    if kind.name in ("date", "timestamp", "timestamptz") and types <= _TEXTS:
+    if kind.name in DATES and types <= {str} and kind.fraction >= MICROSECONDS:
         read: Any = date.fromisoformat if kind.name == "date" else datetime.fromisoformat
         try:
-            moments = [None if value is None else read(value) for value in values]
+            parsed = [None if value is None else read(value) for value in values]
         except ValueError:
             return None
         if kind.name == "date":
-            return moments
-        zoned = {moment.tzinfo is not None for moment in moments if moment}
-        return moments if zoned <= {kind.name == "timestamptz"} else None
+            return parsed
+        if _LONG_FRACTION.search(" ".join(filter(None, values))):
+            return None
+        zoned = {each.tzinfo is not None for each in parsed if each}
+        return parsed if zoned <= {kind.name == "timestamptz"} else None
     return None
 
 
-def _integer(value: Any, kind: Kind) -> int:
-    if isinstance(value, str) and re.fullmatch(r"\s*-?0\d+\s*", value):
-        raise ValueError("has a zero in front, which a number would lose")
-    number = int(value)
-    if not isinstance(value, str) and number != value:
-        raise ValueError("has a fraction")
+def _number(value: Any) -> Decimal:
+    """A float stands for the shortest decimal number that identifies it."""
+    text = str(int(value) if isinstance(value, bool) else value).strip()
+    if "_" in text:  # Python would read 1_2 as 12.
+        raise ValueError(text)
+    number = Decimal(text)
+    if number.is_snan() or abs(number.adjusted()) > 200_000:  # beyond every database
+        raise ValueError(text)
     return number
+
+
+def _places(number: Decimal) -> int:
+    """Return the decimal places without trailing zeros. The result is negative for 1200."""
+    return -int(number.normalize(_UNROUNDED).as_tuple().exponent)
+
+
+def _integer(value: Any, kind: Kind) -> int:
+    if isinstance(value, str) and re.fullmatch(r"\s*[-+]?0\d+\s*", value):
+        raise Inexact("has a leading zero, which an integer column would lose")
+    if isinstance(value, str) and "e" in value.lower():  # 12E3 is more likely a code.
+        raise ValueError(value)
+    number = Decimal(value) if isinstance(value, float) else _number(value)
+    if int(number) != number:
+        raise Inexact("has a fraction, which an integer column would lose")
+    return int(number)
 
 
 def _decimal(value: Any, kind: Kind) -> Decimal:
-    # A float has 15 digits that are meant; what follows is noise of its binary form.
-    number = Decimal(f"{value:.15g}" if isinstance(value, float) else str(value).strip())
-    exponent = number.as_tuple().exponent
-    if kind.digits and isinstance(exponent, int) and -exponent > kind.scale:
-        short = round(number, kind.scale)
-        if short != number:
-            raise ValueError(f"has more than {kind.scale} decimal places")
-        return short
-    return number
+    number = _number(value)
+    if not kind.digits or not number.is_finite():  # See `Store.refusals` for NaN and infinity.
+        return number
+    if number and number.adjusted() >= kind.digits - kind.scale:
+        raise Inexact(f"is too large for DECIMAL({kind.digits}, {kind.scale})")
+    rounded = number.quantize(Decimal(1).scaleb(-kind.scale), context=_UNROUNDED)
+    # Float arithmetic leaves noise after the 15th digit: 0.1 + 0.2 is meant as 0.3.
+    is_noise = (
+        isinstance(value, float)
+        and len(rounded.as_tuple().digits) < FLOAT_DIGITS
+        and rounded == Decimal(f"{value:.{FLOAT_DIGITS}g}")
+    )
+    if rounded != number and not is_noise:
+        raise Inexact(f"has more than {kind.scale} decimal places")
+    return rounded
 
 
 def _double(value: Any, kind: Kind) -> float:
-    if isinstance(value, int) and abs(value) > EXACT_FLOAT_MAX and int(float(value)) != value:
-        raise ValueError("would lose digits")
-    return float(value)
+    if isinstance(value, float):
+        return float(value)
+    number = _number(value)
+    found = float(number)
+    if not number.is_finite() or number == Decimal(found):
+        return found
+    digits = len(number.as_tuple().digits)
+    # The float must print as the same number, in its shortest form or with as many digits.
+    if isinstance(value, int) or number not in (_number(found), Decimal(f"{found:.{digits}g}")):
+        raise Inexact("would lose digits in a 64-bit floating-point column")
+    return found
 
 
-def _moment(value: Any) -> datetime:
+def _single(value: Any, kind: Kind) -> float:
+    wanted = _double(value, kind)
+    stored: float = struct.unpack("f", struct.pack("f", wanted))[0]
+    if stored == wanted or math.isnan(wanted):
+        return stored
+    printed = (float(f"{stored:.{digits}g}") for digits in range(1, 10))
+    if isinstance(value, int) or wanted not in printed:
+        raise Inexact("would lose digits in a 32-bit floating-point column")
+    return stored
+
+
+def _datetime(value: Any) -> datetime:
     if isinstance(value, datetime):
         return value
     if isinstance(value, date):
@@ -179,32 +269,52 @@ def _moment(value: Any) -> datetime:
     return datetime.fromisoformat(value)
 
 
-def _timestamp(value: Any, kind: Kind) -> datetime:
-    """A moment with a zone is written in UTC."""
-    moment = _moment(value)
-    return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
+def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
+    """Check the digits after the second. Python drops nanoseconds, so such values stay text."""
+    found = _LONG_FRACTION.search(str(value))
+    more = found[1] if found else ""
+    if len(f"{parsed.microsecond:06}{more}".rstrip("0")) > kind.fraction:
+        raise Inexact(f"has more than {kind.fraction} digits after the second")
+    if not more:
+        return parsed
+    text = parsed.isoformat(timespec="microseconds").replace("T", " ")
+    return re.sub(r"\.\d{6}", lambda digits: digits[0] + more, text, count=1)
 
 
-def _timestamptz(value: Any, kind: Kind) -> datetime:
-    moment = _moment(value)
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+def _timestamp(value: Any, kind: Kind) -> Any:
+    """A value with a time zone is stored in UTC."""
+    parsed = _datetime(value)
+    naive = parsed.astimezone(UTC).replace(tzinfo=None) if parsed.tzinfo else parsed
+    return _with_fraction(naive, value, kind)
+
+
+def _timestamptz(value: Any, kind: Kind) -> Any:
+    parsed = _datetime(value)
+    return _with_fraction(parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC), value, kind)
+
+
+def _time(value: Any, kind: Kind) -> Any:
+    parsed = value if isinstance(value, time) else time.fromisoformat(value)
+    if parsed.tzinfo:
+        raise Inexact("has a time zone, which a time column would lose")
+    return _with_fraction(parsed, value, kind)
 
 
 def _date(value: Any, kind: Kind) -> date:
-    moment = _moment(value)
-    if moment.time() != time():
-        raise ValueError("has a time of day")
-    return moment.date()
+    parsed = _datetime(value)
+    if parsed.time() != time() or _LONG_FRACTION.search(str(value)):
+        raise Inexact("has a time of day, which a date column would lose")
+    return parsed.date()
 
 
-_SWITCHES = {
+_BOOLEANS = {
     "true": True, "false": False, "t": True, "f": False, "1": True, "0": False,
     "yes": True, "no": False,
 }  # fmt: skip
 
 
 def _boolean(value: Any, kind: Kind) -> bool:
-    return _SWITCHES[str(value).strip().lower()]
+    return _BOOLEANS[str(value).strip().lower()]
 
 
 def _json(value: Any, kind: Kind) -> str:
@@ -214,39 +324,87 @@ def _json(value: Any, kind: Kind) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def _text(value: Any, kind: Kind) -> str:
+def as_text(value: Any) -> str:
+    """Return the text that stands for a value in a text column."""
     if isinstance(value, bytes):
         return value.decode()
     if isinstance(value, bool):
         return str(value).lower()
-    return _json(value, kind) if isinstance(value, dict | list) else str(value)
+    if isinstance(value, Decimal):
+        return f"{value:f}"
+    return _json(value, Kind("json")) if isinstance(value, dict | list) else str(value)
+
+
+def _text(value: Any, kind: Kind) -> str:
+    text = as_text(value)
+    if kind.digits and len(text) > kind.digits:  # PostgreSQL would cut trailing spaces.
+        raise Inexact(f"is longer than {kind.digits} characters")
+    return text
 
 
 def _bytes(value: Any, kind: Kind) -> bytes:
-    return value.encode() if isinstance(value, str) else bytes(memoryview(value))
+    if not isinstance(value, str):
+        return bytes(memoryview(value))
+    if re.search(r"\\x[0-9a-fA-F]{2}", value):
+        raise Inexact("looks like escaped binary data, which a transform has to decode")
+    return value.encode()
 
 
 def _uuid(value: Any, kind: Kind) -> UUID:
     return UUID(bytes=value) if isinstance(value, bytes) else UUID(str(value))
 
 
-_CONVERTED: dict[str, Callable[[Any, Kind], Any]] = {
-    "nested": lambda value, kind: value,
-    "integer": _integer, "decimal": _decimal, "double": _double, "text": _text,
-    "boolean": _boolean, "bytes": _bytes, "date": _date, "timestamp": _timestamp,
-    "time": lambda value, kind: time.fromisoformat(value), "timestamptz": _timestamptz,
-    "json": _json, "uuid": _uuid,
+def _nested(value: Any, kind: Kind) -> str:
+    """Return JSON text for DuckDB, or an array literal for PostgreSQL."""
+    if kind.element is None:
+        return _json(value, kind)
+    if isinstance(value, str):
+        if value.startswith("{"):  # It is an array literal already.
+            return value
+        value = json.loads(value, parse_float=Decimal)
+    if not isinstance(value, list | tuple):
+        raise ValueError(value)
+    return _array_literal(value, kind.element)
+
+
+def _array_literal(value: Any, element: Kind) -> str:
+    parts = []
+    for item in value:
+        if item is None:
+            parts.append("NULL")
+            continue
+        if element.name == "json":
+            text = msgspec.json.Encoder(decimal_format="number").encode(item).decode()
+        elif isinstance(item, list | tuple):
+            parts.append(_array_literal(item, element))
+            continue
+        elif element.name == "bytes":
+            text = "\\x" + item.hex() if isinstance(item, bytes) else item
+        elif item in INFINITE:
+            text = item
+        else:
+            text = as_text(_CONVERTERS[element.name](item, element))
+        parts.append('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"')
+    return "{" + ",".join(parts) + "}"
+
+
+_CONVERTERS: dict[str, Callable[[Any, Kind], Any]] = {
+    "integer": _integer, "decimal": _decimal, "double": _double, "single": _single, "text": _text,
+    "boolean": _boolean, "bytes": _bytes, "date": _date, "timestamp": _timestamp, "time": _time,
+    "timestamptz": _timestamptz, "json": _json, "uuid": _uuid, "nested": _nested, "other": _text,
 }  # fmt: skip
 
 
 def converted(value: Any, kind: Kind) -> Any:
-    """Raises ValueError, which says what the value is not."""
-    if value is None or (value == "" and kind.name not in ("text", "bytes", "json")):
+    """Return the value as a column of this kind stores it. Raises ValueError with the reason."""
+    if value is None or (value == "" and kind.name not in ("text", "bytes", "json", "other")):
         return None
-    if value in ENDLESS and kind.name in ("date", "timestamp", "timestamptz"):
-        return value  # PostgreSQL and DuckDB know it, Python does not
+    if value in INFINITE and kind.name in DATES:
+        return value  # PostgreSQL and DuckDB have infinite dates, but Python has none.
     try:
-        return _CONVERTED[kind.name](value, kind)
-    except (ValueError, TypeError, KeyError, ArithmeticError, InvalidOperation) as error:
-        why = str(error) if str(error).startswith(("has ", "would ")) else f"is no {kind.name}"
-        raise ValueError(f"{value!r:.200} {why}") from error
+        return _CONVERTERS[kind.name](value, kind)
+    except Inexact as error:
+        raise ValueError(f"{value!r:.200} {error}") from error
+    except (ValueError, TypeError, KeyError, ArithmeticError, AttributeError) as error:
+        name = {"single": "32-bit float", "nested": "array or struct"}.get(kind.name, kind.name)
+        raise ValueError(f"{value!r:.200} is not a valid {name} value") from error

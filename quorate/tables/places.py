@@ -1,4 +1,4 @@
-"""Where tables are: `sqlite:///shop.db#orders`, a query, or a file; and how each is opened."""
+"""Parses addresses such as `sqlite:///shop.db#orders`, and opens their databases."""
 
 from __future__ import annotations
 
@@ -21,15 +21,16 @@ OPEN_SECONDS, PAUSE_SECONDS = 30.0, 0.1
 
 
 class Query(NamedTuple):
-    """A source that is asked for: `Query("sqlite:///shop.db", "SELECT ... FROM orders JOIN ...")`.
-    Not for text of strangers: the database runs it."""
+    """A query as a source: `Query("sqlite:///shop.db", "SELECT ... FROM orders JOIN ...")`.
+
+    The database runs the SQL as it is, so never build it from untrusted input."""
 
     database: str
     sql: str
 
 
 class Place(NamedTuple):
-    """A relation of a database. `shown` has no password in it."""
+    """A table or query in a database. `shown` is its address without the password."""
 
     database: str
     relation: str
@@ -41,29 +42,30 @@ def is_file(address: str) -> bool:
 
 
 def place_of(source: str | Query) -> Place:
-    """Raises ValueError for what names no table."""
+    """Parse an address. Raises ValueError if it does not name a table."""
     if isinstance(source, Query):
         sql = source.sql.strip().rstrip(";")
         if not sql:
-            raise ValueError("the query is empty")
-        # The line's end closes a comment at the end of the query.
+            raise ValueError("The query is empty. Pass a SELECT statement.")
+        # The newline ends a trailing comment in the query.
         return Place(source.database, f"({sql}\n)", masked(source.database))
     database, mark, table = source.rpartition("#")
     if not mark or not table or "://" not in database:
-        raise ValueError(f"{masked(source)!r} names no table: write {EXAMPLES}")
+        raise ValueError(f"{masked(source)!r} does not name a table. Write {EXAMPLES}.")
     return Place(database, quoted_table(unquote(table)), masked(source))
 
 
 def open_store(address: str, *, creates: bool = False, writes: bool = False) -> Store:
-    """Who `creates` may write, too. Raises ValueError for what is no address, and QuorateError for
-    what cannot be opened."""
+    """Connect to a database. `creates` makes a missing file and implies `writes`.
+
+    Raises ValueError for an invalid address, and QuorateError if a file cannot be opened."""
     scheme = address.partition("://")[0].partition("+")[0]
     if scheme == "duckdb":
         return open_duckdb(_path(address), creates=creates, writes=writes)
     if scheme not in ("sqlite", "postgresql", "postgres"):
-        raise ValueError(f"{masked(address)!r} is no database of these: write {EXAMPLES}")
+        raise ValueError(f"{masked(address)!r} is not a supported database. Write {EXAMPLES}.")
     if scheme != "sqlite" and find_spec("psycopg") is None:
-        raise QuorateError("loads need psycopg 3: pip install 'quorate[postgresql]'")
+        raise QuorateError("PostgreSQL needs psycopg 3: pip install 'quorate[postgresql]'")
     connection = database_at(address, creates=creates).connect()
     return SQLiteStore(connection) if scheme == "sqlite" else PostgreSQLStore(connection)
 
@@ -71,27 +73,27 @@ def open_store(address: str, *, creates: bool = False, writes: bool = False) -> 
 def _path(address: str) -> str:
     path = unquote(address.partition("://")[2].partition("?")[0])
     if not path.startswith("/") or path in ("/", "/:memory:"):
-        raise ValueError(f"{address!r} names no file: write duckdb:///warehouse.db")
+        raise ValueError(f"{address!r} does not name a file. Write duckdb:///warehouse.db.")
     return path[1:]
 
 
 def duckdb() -> Any:
     if find_spec("duckdb") is None:
-        raise QuorateError("this needs duckdb: pip install 'quorate[tables]'")
+        raise QuorateError("DuckDB, CSV and Parquet need duckdb: pip install 'quorate[tables]'")
     module = import_module("duckdb")
     if not hasattr(module.DuckDBPyConnection, "query_appender"):
         raise QuorateError(
-            f"this needs duckdb 2.0 or later, not {module.__version__}: "
+            f"Table loads need duckdb 2.0 or later, not {module.__version__}: "
             "pip install --upgrade 'quorate[tables]'"
         )
     return module
 
 
 def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> Store:
-    """One process at a time may write, and none may read meanwhile: waits for its turn."""
+    """Open a DuckDB file. A process that writes locks out all others, so this waits for it."""
     library = duckdb()
     if not creates and not Path(path).exists():
-        raise QuorateError(f"{path}: there is no such file")
+        raise QuorateError(f"The DuckDB file {path} does not exist.")
     give_up_at = time.monotonic() + OPEN_SECONDS
     is_reader = not (creates or writes)
     while True:
@@ -100,17 +102,17 @@ def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> St
         except library.ConnectionException:
             if not is_reader:
                 raise
-            is_reader = False  # this process writes into it, too
+            is_reader = False  # This process already has the file open for writing.
         except library.IOException as error:
             if "lock" not in str(error):
                 raise QuorateError(str(error)) from error
             if time.monotonic() > give_up_at:
-                raise QuorateError(f"another process has {path} open: {error}") from error
+                raise QuorateError(f"Another process still has {path} open: {error}") from error
             time.sleep(PAUSE_SECONDS)
 
 
 def open_memory() -> Store:
-    """For files. It fetches no extensions, as they are code."""
+    """Open a DuckDB in memory to read files. It never downloads extensions, which are code."""
     return DuckDBStore(duckdb().connect(config={"autoinstall_known_extensions": "false"}))
 
 

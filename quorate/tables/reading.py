@@ -1,21 +1,23 @@
-"""Gives the rows of a source in their order, from where the last load has stopped."""
+"""Reads the rows of a source in cursor order, starting where the previous load stopped."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from . import cursors
 from .errors import LoadRefused
-from .kinds import Kind
-from .stores import Row, Store, quoted
+from .kinds import Column, Kind
+from .stores import MARK, Row, SQLiteStore, Store, quoted
 
-MOMENTS = ("date", "timestamp", "timestamptz")
+# The kinds that have values which Python cannot represent.
+_VERBATIM = ("nested", "other", "json", "date", "time", "timestamp", "timestamptz")
+_PORTABLE = {"nested": Kind("json"), "other": Kind("text")}
 
 
 class Order(NamedTuple):
-    """Rows come `by` these columns. With a `key` they are updated by it, so those of the last
-    moment are read again, and those that came `late`."""
+    """The arguments `by`, `key` and `late` of `copy`."""
 
     by: Sequence[str] = ()
     key: Sequence[str] = ()
@@ -23,70 +25,110 @@ class Order(NamedTuple):
 
 
 class Reader:
-    def __init__(self, store: Store, relation: str, order: Order) -> None:
-        self.columns = store.columns(relation)
+    """Reads one relation. `columns` describes the values in the rows that it yields.
+
+    `keeps_type` says whether the target has, or will get, exactly the type of a source column."""
+
+    def __init__(
+        self, store: Store, relation: str, order: Order, keeps_type: Callable[[Column], bool]
+    ) -> None:
+        declared = store.columns(relation)
         self._store, self._relation, self._order = store, relation, order
-        names = [column.name for column in self.columns]
+        self._declared = {column.name: column for column in declared}
+        self.is_loosely_typed = isinstance(store, SQLiteStore)
+        self._names = names = [column.name for column in declared]
         for name in order.by:
             if name not in names:
-                raise LoadRefused(f"the source has no column {name!r}, but {', '.join(names)}")
+                raise LoadRefused(
+                    f"The source has no column {name!r}. Its columns are {', '.join(names)}."
+                )
         doubled = sorted({name for name in names if names.count(name) > 1})
         if doubled:
-            raise LoadRefused(f"the source has two columns {doubled[0]!r}: rename one with AS")
-        # A transform may make columns that only the key of the target has.
-        key = [name for name in order.key if name in names] if order.by else []
-        self._sorted = list(dict.fromkeys([*order.by, *key]))
+            raise LoadRefused(
+                f"The source has two columns named {doubled[0]!r}. Rename one of them with AS."
+            )
+        # The key may include columns that only the transform creates.
+        self._key = [name for name in order.key if name in names] if order.by else []
+        self._sorted = list(dict.fromkeys([*order.by, *self._key]))
         self._places = [names.index(name) for name in self._sorted]
+        read = [
+            column._replace(kind=Kind("verbatim"))
+            if column.kind.name in _VERBATIM and keeps_type(column)
+            else column
+            for column in declared
+        ]
         expressions = ", ".join(
-            f"{store.readable(column)} AS {quoted(column.name)}" for column in self.columns
+            f"{store.readable(column)} AS {quoted(column.name)}" for column in read
         )
-        # Conditions are about the columns as they are, not as they are read.
+        # Conditions and ORDER BY name the columns of `r`, not the expressions that read them.
         self.select = f"SELECT {expressions} FROM {relation} AS r"
-        # For DuckDB itself, which needs no values that Python knows.
+        # For DuckDB to copy rows by itself, without converting them to Python values.
         self.whole = f"SELECT * FROM {relation} AS r"
-        self.is_flat = all(column.kind.name != "nested" for column in self.columns)
+        self.needs_json = any(column.kind.name == "nested" for column in read)
         self.columns = [
-            column._replace(kind=Kind("json")) if column.kind.name == "nested" else column
-            for column in self.columns
+            column._replace(kind=_PORTABLE.get(column.kind.name, column.kind)) for column in read
         ]
 
-    def check(self) -> None:
-        """Refuses what would leave out rows in silence: those without a place in the order, and
-        those that come later in the same moment as the last one."""
-        kinds = {column.name: column.kind.name for column in self.columns}
-        if len(self._order.by) == 1 and not self._order.key and kinds[self._order.by[0]] in MOMENTS:
-            raise LoadRefused(
-                f"several rows may come in the same {self._order.by[0]}: name their `key`, as in "
-                f"by={self._order.by[0]!r}, key='id'"
-            )
-        for name in self._order.by:
-            if self._store.has_null(self._relation, name):
-                raise LoadRefused(
-                    f"some rows have no {name!r}, and no load by it would find them: load by "
-                    "another column, or a Query with coalesce() or a condition"
-                )
+    def kind(self, name: str) -> str:
+        """Return the name of the kind that the source declares for a column."""
+        return self._declared[name].kind.name
 
-    def last(self) -> Any:
-        """The greatest value of the first column in the order."""
-        column = quoted(self._order.by[0])
-        return self._store.ask(f"SELECT max({column}) FROM {self._relation} AS r")[0][0]
+    def has_null(self, name: str) -> bool:
+        return self._store.has_null(self._relation, name)
+
+    def extreme(self, name: str, direction: str) -> Any:
+        """Return the first value of a column in "ASC" or "DESC" order, or None without rows."""
+        found = self._store.ask(
+            f"SELECT {self._store.readable(self._declared[name])} FROM {self._relation} AS r "
+            f"ORDER BY r.{quoted(name)} {direction} LIMIT 1"
+        )
+        return found[0][0] if found else None
+
+    def format_examples(self, name: str, since: str) -> list[str]:
+        """Return a value for each format among the textual timestamps from `since` on."""
+        column = quoted(name)
+        found = self._store.ask(
+            f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {MARK} GROUP BY "
+            f"substr({column}, 11, 1), ltrim(substr({column}, 12), '0123456789:.,'), "
+            f"length({column}) ORDER BY 1 LIMIT 100",
+            since,
+        )
+        return [row[0] for row in found]
 
     def count(self) -> int:
-        """About how many rows there are."""
+        """Return the number of rows, or an estimate."""
         return self._store.count(self._relation)
 
     def place_of(self, row: Row) -> tuple[Any, ...]:
         return tuple(row[at] for at in self._places[: len(self._order.by)])
 
-    def batches(self, after: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        """Each row once. `after`: the place of the last row that was loaded."""
+    def locator(self, rows: Sequence[Row]) -> str | None:
+        """Return text with which `located` finds these consecutive rows again, if it can.
+
+        A single row is found by its key if it has one, because a correction changes `by`."""
+        for names in (self._key if len(rows) == 1 else (), self._sorted, self._order.by):
+            low, high = ([row[self._names.index(n)] for n in names] for row in (rows[0], rows[-1]))
+            if names and cursors.can_encode([*low, *high]):
+                return json.dumps([names, cursors.encode(low), cursors.encode(high)])
+        return None
+
+    def located(self, locator: str) -> list[Row]:
+        """Read the current version of the rows that a locator describes."""
+        names, low, high = json.loads(locator)
+        if not set(names) <= set(self._names):
+            return []
+        condition = f"{self._compared(names, '>=')} AND {self._compared(names, '<=')}"
+        return self._store.ask(
+            f"{self.select} WHERE {condition} {self._order_by()}",
+            *cursors.decode(low), *cursors.decode(high),
+        )  # fmt: skip
+
+    def batches(self, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        """Yield each row after `start` once. With a key, rows equal to `start` are included."""
         if not self._order.by:
             yield from self._store.stream(self.select, (), size)
             return
         is_again = bool(self._order.key)
-        start = list(after)
-        if after and self._order.late is not None:
-            start = [cursors.moved_back(after[0], self._order.late)]
         statement = self._after(self._order.by[: len(start)], ">=" if is_again else ">")
         found = (
             self._pages(statement, start, size)
@@ -96,17 +138,21 @@ class Reader:
         yield from self._checked(found)
 
     def _after(self, names: Sequence[str], sign: str) -> str:
-        """Rows behind as many values as there are names."""
-        known = {column.name: column for column in self.columns}
-        marks = ", ".join(self._store.mark_for(known[name]) for name in names)
+        """Return the query for the rows after a place, with one parameter for each name."""
+        condition = f" WHERE {self._compared(names, sign)}" if names else ""
+        return f"{self.select}{condition} {self._order_by()}"
+
+    def _compared(self, names: Sequence[str], sign: str) -> str:
+        marks = ", ".join(self._store.mark_for(self._declared[name]) for name in names)
         columns = ", ".join(f"r.{quoted(name)}" for name in names)
-        condition = f" WHERE ({columns}) {sign} ({marks})" if names else ""
-        order = ", ".join(f"r.{quoted(name)}" for name in self._sorted)
-        return f"{self.select}{condition} ORDER BY {order}"
+        return f"({columns}) {sign} ({marks})"
+
+    def _order_by(self) -> str:
+        return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sorted)
 
     def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        """Each begins with the last row of the one before, or another one with equal values would
-        be left out in silence."""
+        """Each query starts at the last row of the previous page. Otherwise a second row with the
+        same values would be skipped unnoticed."""
         rows = list(self._store.ask(f"{statement} LIMIT {size}", *start))
         following = self._after(self._sorted, ">=") + f" LIMIT {size + 1}"
         while rows:
@@ -120,7 +166,7 @@ class Reader:
         return tuple(row[at] for at in self._places)
 
     def _checked(self, batches: Iterator[list[Row]]) -> Iterator[list[Row]]:
-        """Of rows with equal values some may come later, and be missed."""
+        """Refuse rows with equal cursor values, because a load that resumes could miss one."""
         last: Any = None
         for rows in batches:
             if len(self._places) == 1:
@@ -130,12 +176,12 @@ class Reader:
                 places = [self._whole_place(row) for row in rows]
             if len(set(places)) < len(places) or places[0] == last:
                 names = " and ".join(self._sorted)
-                cure = (
-                    "name a `key` that is" if self._order.key
-                    else f"add a key, as in by={self._order.by[0]!r}, key='id'"
+                fix = (
+                    "Name a `key` that is unique." if self._order.key
+                    else f"Add a key, as in by={self._order.by[0]!r}, key='id'."
                 )  # fmt: skip
                 raise LoadRefused(
-                    f"several rows have the same {names}, so some could be missed: {cure}"
+                    f"Several rows have the same {names}, so a load could miss some. {fix}"
                 )
             last = places[-1]
             yield rows

@@ -1,10 +1,13 @@
-"""A shop with orders in SQLite, and a second database that they are loaded into."""
+"""Databases for the tests of table loads, accessed through their own drivers."""
 
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 
 class Shop:
@@ -31,3 +34,34 @@ class Shop:
     def close(self) -> None:
         self.database.close()
         self.copy.close()
+
+
+class Postgres:
+    def __init__(self, url: str) -> None:
+        import psycopg
+
+        self.url = url
+        self.connection = psycopg.connect(url, autocommit=True, prepare_threshold=None)
+
+    def table(self, name: str) -> str:
+        return f"{self.url}#{name}"
+
+    def run(self, statement: str) -> list[Any]:
+        cursor = self.connection.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+    def close(self) -> None:
+        self.connection.close()
+
+
+def duck(path: Path | str, statement: str) -> list[Any]:
+    """Run statements in a DuckDB file, and return the rows of the last one."""
+    with closing(pytest.importorskip("duckdb").connect(str(path))) as connection:
+        return list(connection.execute(statement).fetchall())
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> str:
+    """Return the warnings that were logged since the previous call."""
+    found = "\n".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+    caplog.clear()
+    return found

@@ -44,7 +44,7 @@ def test_the_newest_load_holds_the_table(shop: Shop) -> None:
             copy(shop.source, shop.target, by="id", batch=10)
         return row
 
-    with pytest.raises(LoadRefused, match="a newer load into orders has taken over"):
+    with pytest.raises(LoadRefused, match="A newer load into orders has taken over"):
         copy(shop.source, shop.target, by="id", batch=10, transform=overtaken)
     assert shop.loaded() == [*range(1, 31)]
 
@@ -64,21 +64,21 @@ def test_changed_and_late_rows_are_found_by_their_key(shop: Shop) -> None:
 
 def test_what_could_lose_rows_in_silence_is_refused(shop: Shop) -> None:
     shop.add((1, 5, "2026-01-01 10:00:00"), (2, 5, "2026-01-01 10:00:00"), (3, 6, None))
-    with pytest.raises(LoadRefused, match="some rows have no 'at'"):
+    with pytest.raises(LoadRefused, match="Some rows have NULL in 'at'"):
         copy(shop.source, shop.target, by="at", key="id")
     for size in (1, 10):  # also where a batch ends between them
-        with pytest.raises(LoadRefused, match="several rows have the same amount"):
+        with pytest.raises(LoadRefused, match="Several rows have the same amount"):
             copy(shop.source, shop.target, by="amount", batch=size, name=str(size))
-    with pytest.raises(LoadRefused, match="name their `key`"):
+    with pytest.raises(LoadRefused, match="Name their `key`"):
         dated = Query(shop.source.partition("#")[0], "SELECT * FROM orders WHERE id < 2")
         copy(dated, shop.target, by="at")
-    with pytest.raises(LoadRefused, match="no column 'number', but id, amount, at"):
+    with pytest.raises(LoadRefused, match=r"no column 'number'. Its columns are id, amount, at"):
         copy(shop.source, shop.target, by="number")
     with pytest.raises(ValueError, match="replace=True replaces all"):
         copy(shop.source, shop.target)
     with pytest.raises(ValueError, match="cannot read 'soon' as a duration"):
         copy(shop.source, shop.target, by="at", key="id", late="soon")
-    with pytest.raises(ValueError, match="'money' is no type of a column"):
+    with pytest.raises(ValueError, match="'money' is not a supported column type"):
         copy(shop.source, shop.target, by="id", types={"amount": "money"})
     with pytest.raises(LoadRefused, match="`types` names 'price'"):
         copy(shop.source, shop.target, by="id", types={"price": "DECIMAL(9, 2)"})
@@ -89,7 +89,7 @@ def test_another_source_under_an_old_cursor_is_refused(shop: Shop) -> None:
     copy(shop.source, shop.target, by="id")
     shop.database.execute("CREATE TABLE returns AS SELECT id + 10 AS id, amount FROM orders")
     returns = shop.source.replace("#orders", "#returns")
-    with pytest.raises(LoadRefused, match=r"Give another `name` .* or call start_anew"):
+    with pytest.raises(LoadRefused, match=r"Pass another `name` .* or call start_anew"):
         copy(returns, shop.target, by="id")
     copy(returns, shop.target, by="id", name="returns")
     assert shop.loaded() == [1, 2, 3, 11, 12, 13]
@@ -112,7 +112,7 @@ def test_replaced_rows_go_at_once(shop: Shop) -> None:
     copy(shop.source, shop.target, replace=True, batch=10, transform=sees)
     assert set(seen) == {30}
     assert len(shop.loaded()) == 25
-    with pytest.raises(LoadRefused, match="as a whole so far"):  # it would double them
+    with pytest.raises(LoadRefused, match=r"loaded from .* as a whole"):  # it would double them
         copy(shop.source, shop.target, by="id")
 
 

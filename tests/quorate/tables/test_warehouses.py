@@ -53,7 +53,10 @@ def test_loose_types_of_sqlite_become_strict_ones(shop: Shop, tmp_path: Path) ->
         (1, True, Decimal("0.10"), 1, datetime(2026, 1, 1, 10), "01234", 2**62),
         (2, False, Decimal("3.00"), None, datetime(2026, 1, 1, 8), None, None),
     ]
-    assert "'perhaps' is no boolean" in rows_of(target, "SELECT reason FROM quorate_rejected")[0][0]
+    assert (
+        "'perhaps' is not a valid bool"
+        in rows_of(target, "SELECT reason FROM quorate_rejected")[0][0]
+    )
 
 
 def test_rows_of_a_warehouse_are_updated_by_their_key(shop: Shop, tmp_path: Path) -> None:
@@ -77,6 +80,7 @@ def test_a_load_that_takes_over_waits_for_the_batch_that_is_written(
     monkeypatch.setattr(writing, "TRIES", 1)
     address = f"duckdb:///{tmp_path}/warehouse.db"
     with closing(open_store(address, creates=True)) as older, closing(open_store(address)) as newer:
+        older.do("CREATE TABLE orders (id BIGINT)")
         writes = writing.Target(older, '"orders"', "", ())
         writes.take_over("shop", ["id"])
         older.begin()
