@@ -271,6 +271,8 @@ class SQLiteStore(Store):
         if column.kind.name in ("double", "single"):
             reason = "SQLite would store NaN as NULL"
             return {at: reason for at, value in enumerate(values) if value and math.isnan(value)}
+        if column.kind.name == "decimal" and 0 < column.kind.digits <= FLOAT_DIGITS:
+            return {}
         is_numeric = self._affinity(column.type) in ("numeric", "real")
         if not is_numeric or column.kind.name not in ("decimal", "text", "json"):
             return {}
@@ -500,6 +502,10 @@ class PostgreSQLStore(Store):
     )
     begins = f"BEGIN ISOLATION LEVEL READ COMMITTED; {SETTINGS}"
     NAME_BYTES = 63
+    WIDER = (
+        ("money", "numeric"), ('name|"char"', "text"), (r"interval[ (].*", "interval"),
+        (r"time\(\d\) with time zone", "timetz"),
+    )  # fmt: skip
     # The built-in types that Python handles, by their name in pg_type.
     KINDS: ClassVar = {
         "int2": "integer", "int4": "integer", "int8": "integer", "numeric": "decimal",
@@ -583,6 +589,21 @@ class PostgreSQLStore(Store):
 
     def has_type(self, type_name: str) -> bool:
         return self.ask(f"SELECT to_regtype({MARK})", type_name)[0][0] is not None
+
+    def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
+        """Ask the server about the types that round or cut their input, such as money."""
+        wider = next((to for like, to in self.WIDER if re.fullmatch(like, column.type)), "")
+        if column.kind.name != "other" or not wider:
+            return {}
+        asked = f"SELECT v::{column.type}::{wider} <> v::{wider} FROM unnest({MARK}::text[]) AS v"
+        try:
+            changed = self.ask(asked, list(values))
+        except self.row_errors:  # The insert will judge a value that cannot be compared.
+            if len(values) == 1:
+                return {}
+            changed = [[self.refusals(column, [value])] for value in values]
+        reason = f"would be changed by a column of type {column.type}"
+        return {at: f"{values[at]!r:.200} {reason}" for at, row in enumerate(changed) if row[0]}
 
     def stored_name(self, name: str) -> str:
         return name.encode()[: self.NAME_BYTES].decode(errors="ignore")

@@ -56,6 +56,16 @@ def test_postgresql_types_arrive_in_postgresql(pg: Postgres) -> None:
     assert pg.run(types)[0] == ("text[]", "int8range", "appointment_status")
 
 
+def test_special_postgresql_types_do_not_round(pg: Postgres) -> None:
+    pg.run(
+        "CREATE TABLE a (id int, price text, wait interval); INSERT INTO a VALUES "
+        "(1, '1.25', '1s'), (2, '1.255', '1s'), (3, '$2', '1.5s'), (4, '$2', NULL);"
+        "CREATE TABLE b (id int, price money, wait interval(0))"
+    )
+    assert copy(pg.table("a"), pg.table("b"), by="id").rejected == 2
+    assert pg.run("SELECT id FROM b") == [(1,), (4,)]
+
+
 def test_a_type_that_the_target_lacks_becomes_text(
     pg: Postgres, postgresql: Any, shop: Shop
 ) -> None:

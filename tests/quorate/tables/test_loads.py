@@ -116,6 +116,18 @@ def test_replaced_rows_go_at_once(shop: Shop) -> None:
         copy(shop.source, shop.target, by="id")
 
 
+def test_replace_does_not_run_a_trigger_that_deletes_elsewhere(shop: Shop) -> None:
+    shop.sell(range(1, 3))
+    shop.copy.executescript(
+        "CREATE TABLE orders (id); CREATE TABLE lines AS SELECT 9 AS id;"
+        "INSERT INTO orders VALUES (9);"
+        "CREATE TRIGGER sweep AFTER DELETE ON orders BEGIN DELETE FROM lines; END"
+    )
+    with pytest.raises(LoadRefused, match="trigger sweep"):
+        copy(shop.source, shop.target, replace=True)
+    assert shop.loaded() == shop.loaded(table="lines") == [9]
+
+
 def test_a_transform_drops_and_splits_rows_and_rejects_them(shop: Shop) -> None:
     shop.sell(range(1, 7))
 

@@ -1,8 +1,9 @@
-"""Two nights of `examples/warehouse.py`, on a real node."""
+"""The example of the manual runs, and so does `examples/warehouse.py` on a real node."""
 
 from __future__ import annotations
 
 import importlib
+import runpy
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,15 @@ import pytest
 from quorate.testing import local_node
 
 duckdb = pytest.importorskip("duckdb")
+
+
+def test_the_example_of_the_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[3] / "docs/use/tables.md").read_text(encoding="utf-8")
+    monkeypatch.chdir(tmp_path)
+    Path("example.py").write_text(page.split("```python\n")[1].partition("```")[0])
+    runpy.run_path("example.py")
+    amounts = duckdb.sql("SELECT amount::VARCHAR FROM 'orders.parquet' ORDER BY id").fetchall()
+    assert amounts == [("19.99",), ("7.50",), ("5.00",)]
 
 
 async def test_only_what_has_changed_is_loaded_each_night(
