@@ -177,6 +177,7 @@ def work(task: Task, message: Message) -> Any:
         raise RetryLater(kept.until - time.time(), "The retry is not due yet.")
     request = request_of_job(task, message, context, kept)
     request.sender = sender
+    sender.begin_run(kept.retries)
     if message.about is not None:
         if (given := _of_failure(task, message)) is None:
             return None

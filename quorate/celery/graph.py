@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from .app import Celery
 
 ADDED = -1  # The index of a member that `add_to_chord` has added.
+SENDS_MAX = 100_000  # Each run of a task has so many numbers for the jobs that it sends.
 SLOW_SECONDS = 0.2  # Tasks from a generator are not held back for longer to fill a batch.
 RESEND_SECONDS = 90.0  # Longer than the minute after which a submission quota is renewed.
 
@@ -61,7 +62,8 @@ def send(node: Signature) -> Any:
         plan = [node]
     else:
         plan = plans.plan_of(node)
-        _check(app, plan[1:] if plan and plans.is_lazy(plan[0]) else plan)
+        is_lazy = bool(plan) and plans.is_lazy(plan[0])
+        _check(app, plan[1:] if is_lazy else plan, is_part=is_lazy)
     lineage: dict[str, Any] = {}
     if (running := current()) is not None and running[1].id is not None:
         lineage = {"parent_id": running[1].id, "root_id": running[1].root_id}
@@ -71,9 +73,9 @@ def send(node: Signature) -> Any:
     return result
 
 
-def _check(app: Celery, plan: Plan) -> None:
+def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
     """Refuses bad options before anything is sent, also those of later steps and callbacks."""
-    is_plain = _is_plain(plan)
+    is_plain = _is_plain(plan) and not is_part
     for task in plans.tasks_in(plan):
         options = options_of(app, task)
         links = [each for name in LINKS for each in listed(options.get(name))]
@@ -185,7 +187,7 @@ class Sender:
         for size, each in enumerate(header.tasks, 1):
             steps = plans.steps_of(each)
             if is_lazy:
-                _check(self.app, steps)
+                _check(self.app, steps, is_part=True)
                 self._assign_ids(steps)
             place = {"group_id": header.id, "group_index": size - 1}
             self._add(steps, lineage | place, Member(token, size - 1))
@@ -268,6 +270,10 @@ class WorkerSender(Sender):
         self._retry_error: dict[str, Any] | None = None
         self.continue_from(message)
 
+    def begin_run(self, retries: int) -> None:
+        """A redelivery repeats the unique keys of its run, but a retry must not reuse them."""
+        self._numbers = count(retries * SENDS_MAX)
+
     def continue_from(self, message: Message) -> None:
         """A worker whose key has no tenant sees the queue `mail` of tenant `red` as `red.mail`. It
         has to keep the following steps in that tenant."""
@@ -295,7 +301,7 @@ class WorkerSender(Sender):
 
     def replace(self, request: Request, sig: Signature) -> None:
         plan = plans.plan_of(sig)
-        _check(self.app, plan)
+        _check(self.app, plan, is_part=True)
         if not plan or isinstance(plan[-1], group):
             plan.append(accumulate(self.message.queue or self.context.queue))
             if len(plan) == 1:
@@ -330,9 +336,9 @@ class WorkerSender(Sender):
         member = self.message.canvas.member
         assert member is not None
         plan = plans.plan_of(sig)
-        _check(self.app, plan)
+        _check(self.app, plan, is_part=True)
         # Each added member needs an index of its own, which this job's id and a counter provide.
-        index = ADDED - (self.context.job_number << 20) - next(self._numbers)
+        index = ADDED - self.context.job_number * SENDS_MAX**2 - next(self._numbers)
         lineage = {"parent_id": request.id, "root_id": request.root_id}
         return self.send(plan, lineage, Member(member.chord, index))
 

@@ -115,6 +115,29 @@ def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
     assert [(job.name, job.attempt) for job in jobs] == [("same", 2), ("count", 1)]
 
 
+def test_each_retry_can_add_to_its_chord(app: Celery, jobs: SubmittedJobs) -> None:
+    @app.task(name="grow", bind=True)
+    def grow(self: Any) -> str:
+        self.add_to_chord(app.signature("same", [self.request.retries]))
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return "own"
+
+    assert chord([grow.s()])(app.signature("same")).get(SECONDS) == ["own", 0, 1]
+
+
+def test_a_revoked_member_fails_its_chord(app: Celery, jobs: SubmittedJobs) -> None:
+    same = app.signature("same")
+    with jobs.held():
+        result = chord([same.clone([1]) | same, same.clone([2])])(same)
+        result.parent[0].revoke()
+    error = app.AsyncResult(result.id).result
+    assert [type(error).__name__, type(error.__cause__).__name__] == [
+        "ChordError",
+        "TaskRevokedError",
+    ]
+
+
 def test_a_registered_class_retries_automatically(app: Celery, jobs: SubmittedJobs) -> None:
     class Flaky(app.Task):  # type: ignore[name-defined, misc]
         autoretry_for = (ZeroDivisionError,)
