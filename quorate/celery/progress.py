@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..context import PROGRESS_CHARS_MAX
+from ..errors import QuorateError
+from .exceptions import OperationalError
 from .records import state_of
 
 if TYPE_CHECKING:
     from .graph import WorkerSender
+
+logger = logging.getLogger("quorate.celery")
 
 
 def tell(sender: WorkerSender, state: str, meta: Any) -> None:
@@ -18,8 +23,12 @@ def tell(sender: WorkerSender, state: str, meta: Any) -> None:
     fields = state_of(state, meta)
     text = msgspec.json.encode(fields).decode()
     if len(text) > PROGRESS_CHARS_MAX:
-        job_id = sender.store.run(sender.store.write([], fields))
-        text = msgspec.json.encode({"state": state, "record": job_id}).decode()
+        try:
+            fields = {"state": state, "record": sender.store.run(sender.store.write([], fields))}
+        except (QuorateError, OperationalError) as error:  # A report must not fail the task.
+            logger.warning("The meta of state %s could not be stored: %s", state, error)
+            fields = state_of(state, None)
+        text = msgspec.json.encode(fields).decode()
     sender.context.progress(_fraction(meta), text)
 
 

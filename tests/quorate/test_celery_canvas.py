@@ -138,6 +138,18 @@ def test_a_revoked_member_fails_its_chord(app: Celery, jobs: SubmittedJobs) -> N
     ]
 
 
+def test_a_large_state_does_not_fail_its_task(
+    app: Celery, jobs: SubmittedJobs, caplog: pytest.LogCaptureFixture
+) -> None:
+    @app.task(name="report", bind=True)
+    def report(self: Any, size: int) -> int:
+        self.update_state(state="PROGRESS", meta="x" * size)
+        return size
+
+    assert [report.delay(size).get(SECONDS) for size in (5_000, 300_000)] == [5_000, 300_000]
+    assert caplog.text.count("could not be stored") == 1
+
+
 def test_a_registered_class_retries_automatically(app: Celery, jobs: SubmittedJobs) -> None:
     class Flaky(app.Task):  # type: ignore[name-defined, misc]
         autoretry_for = (ZeroDivisionError,)
