@@ -10,11 +10,10 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from ..views import EndedJob
 from . import ids, signals, states
-from .request import Message, Request
+from .records import Store
+from .request import Request
 from .serialization import decode
 
 if TYPE_CHECKING:
@@ -31,7 +30,8 @@ def announce(app: Celery, job: EndedJob) -> None:
         return
     client, thread = app.scheduler.sync_parts()
     view = thread.call(client.jobs.get(job.id))
-    message = msgspec.convert(view.payload or {}, Message)
+    store = Store(app)
+    message = store.run(store.message_in(view))
     is_terminated = False
     if view.attempt and not is_expired:  # it was running, or waiting for a retry
         events = [each.event for each in thread.call(client.jobs.timeline(job.id))]

@@ -6,9 +6,7 @@ from __future__ import annotations
 import inspect
 import logging
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Any
 
 from .exceptions import ImproperlyConfigured
@@ -16,19 +14,6 @@ from .exceptions import ImproperlyConfigured
 logger = logging.getLogger("quorate.celery")
 Receiver = Callable[..., Any]
 Row = tuple[Any, Any, Callable[[], Receiver | None]]  # its id, whom it listens to, itself
-
-
-_is_muted: ContextVar[bool] = ContextVar("celery_signals_muted", default=False)
-
-
-@contextmanager
-def muted() -> Iterator[None]:
-    """No signal has receivers inside this block. For building a job that is not sent."""
-    token = _is_muted.set(True)
-    try:
-        yield
-    finally:
-        _is_muted.reset(token)
 
 
 class Signal:
@@ -43,10 +28,7 @@ class Signal:
 
     @property
     def receivers(self) -> list[Receiver]:
-        return [found for _, _, get in self._rows() if (found := get()) is not None]
-
-    def _rows(self) -> list[Row]:
-        return [*self._receivers] if self._receivers and not _is_muted.get() else []
+        return [found for _, _, get in self._receivers if (found := get()) is not None]
 
     def connect(
         self,
@@ -81,7 +63,7 @@ class Signal:
     def send(self, sender: Any, **told: Any) -> list[tuple[Receiver, Any]]:
         """Calls each receiver. What one raises is logged, and given back in place of its answer."""
         answers: list[tuple[Receiver, Any]] = []
-        for _, wanted, get in self._rows():
+        for _, wanted, get in [*self._receivers]:
             receiver = get()
             if receiver is None or not _fits(wanted, sender):
                 continue

@@ -12,7 +12,7 @@ from ..application.worker_defaults import WorkerDefaults, WorkerFlags
 from ..context import current
 from ..requests import job_request
 from ..views import EndedJob
-from . import beat, revocations, signals
+from . import beat, ids, revocations, signals
 from .builtin import INTERNAL
 from .exceptions import ImproperlyConfigured
 from .execution import work
@@ -101,7 +101,8 @@ def place_of(app: Celery) -> tuple[str, str]:
 def _add(scheduler: Scheduler, task: Task, module: str) -> None:
     def run(message: Message) -> Any:
         if message.is_periodic and (context := current()).attempt == 1:
-            beat.announce_run(task.name, message, context.job_id, context.queue)
+            task_id = ids.task_id_of(message, context.job_id)
+            beat.announce_run(task.name, message, task_id, context.queue)
         return work(task, message)
 
     run.__module__, run.__doc__, run.__qualname__ = module, task.__doc__, task.name

@@ -27,6 +27,9 @@ celery, signals, schedules, serialization = map(
 
 SECRET_KEY = "test"
 INSTALLED_APPS = ["quorate.django"]
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}
+}
 STATE: dict[str, Any] = {}
 
 
@@ -142,6 +145,33 @@ def hold(name: str) -> None:
     while not Path(name).exists():
         time.sleep(0.02)
     record(f"released {name}")
+
+
+if IS_QUORATE and os.environ.get("FORKS"):
+
+    @signals.worker_init.connect
+    def use_connections(**details: Any) -> None:
+        import_module("django.db").connection.ensure_connection()
+        app.control.ping()
+
+    @app.task(name="describe")
+    def describe() -> dict[str, Any]:
+        return {
+            "parent": os.getppid(),
+            "leads_session": os.getsid(0) == os.getpid(),
+            "has_database": import_module("django.db").connection.connection is not None,
+            "is_initialised": STATE.get("worker_init"),
+            "soft_limit": app.conf.task_soft_time_limit,
+            "nested": native.submit_sync(1).result(90),
+        }
+
+    @app.task(name="crash")
+    def crash() -> None:
+        os._exit(3)
+
+    @app.scheduler.task(queue=f"{app.conf.task_default_queue}-native")
+    def native(number: int) -> int:
+        return number + 1
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -94,6 +95,10 @@ def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     worker = site.start("-m", *WORKERS[way])
     site.wait_for("worker_ready")
     assert site.start("-m", PROJECT, *["everything"] * has_beat).wait(SECONDS) == 0
+    if way != "celery":
+        with SyncClient(site.env["QUORATE_NODES"]) as client:
+            workers = client.workers.list()
+        assert [each.slots for each in workers if site.folder.name in each.queues] == [3]
     worker.terminate()
     (site.folder / "stopping").touch()
     assert worker.wait(SECONDS) == 0
@@ -119,7 +124,7 @@ def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     if not has_beat:
         return
     ticks = site.events("tick")
-    assert len({each["id"] for each in ticks}) == len(ticks) >= 2
+    assert len({UUID(each["id"]) for each in ticks}) == len(ticks) >= 2
     sources = {each["id"]: each["source"] for each in published}
     assert all(each["stamp"] == each["id"] and sources[each["id"]] == "beat" for each in ticks)
     (inspected,) = site.events("inspected")
@@ -128,3 +133,30 @@ def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     assert [revoked[name] for name in ("id", "task", "terminated", "expired")] == [
         *("terminated", "hold", True, False)
     ]
+
+
+def test_processes_are_forked_and_survive_the_loss_of_their_parent(site: Site) -> None:
+    pytest.importorskip("django")
+    site.env |= {"FORKS": "1", "DJANGO_SETTINGS_MODULE": PROJECT}
+    worker = site.start("-m", *WORKERS["celery-line"], "-c", "2", "--soft-time-limit", "77")
+    site.run(
+        """
+lost = crash.delay().get(90, propagate=False)
+record("crashed", error=repr(lost))
+first = describe.delay().get(90)
+record("described", **first, initialised=len(events("worker_init")))
+os.kill(first["parent"], 9)
+while (later := describe.delay().get(90))["parent"] != events("worker_init")[0]["pid"]:
+    pass  # a process that was forked earlier
+record("described", **later)
+"""
+    )
+    assert "exit code 3" in site.events("crashed")[0]["error"]
+    forked, started = site.events("described")
+    assert (forked["initialised"], started["parent"]) == (1, worker.pid)
+    assert forked["parent"] != worker.pid
+    for each in (forked, started):
+        assert each["leads_session"] and each["is_initialised"] and not each["has_database"]
+        assert (each["soft_limit"], each["nested"]) == (77, 2)
+    worker.terminate()
+    assert worker.wait(SECONDS) == 0

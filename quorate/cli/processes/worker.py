@@ -255,8 +255,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
 
     gc.collect()
     gc.freeze()  # what was imported stays: looking through it again and again costs every job
-    # A forked process would bring open files and connections into the sandbox.
-    fork_server = _fork_server() if forks and said.processes and not args.sandbox else None
+    fork_server = _fork_server(args) if forks and said.processes else None
     try:
         _run_fast(main())
     except WorkerAborted as error:
@@ -288,7 +287,11 @@ def _flags(args: argparse.Namespace, queues: list[str] | None) -> WorkerFlags:
     return WorkerFlags(name=args.name, queues=queues, slots=args.slots, processes=args.processes)
 
 
-def _fork_server() -> ForkServer:
+def _fork_server(args: argparse.Namespace) -> ForkServer | None:
+    """None where forking is unsafe. A forked process would bring open files and connections into
+    the sandbox, and the system libraries of macOS crash after a fork."""
+    if args.sandbox or sys.platform == "darwin":
+        return None
     from ...executors.fork_server import ForkServer
     from ...executors.process_child import serve
 
