@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import sys
+from importlib import import_module
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -146,6 +147,14 @@ def set_up_logging() -> None:
 def _is_default_handler(handler: logging.Handler) -> bool:
     formatter = handler.formatter
     return isinstance(formatter, JsonLines) or getattr(formatter, "_fmt", None) == TEXT
+
+
+def run_django_checks() -> None:
+    """Celery's worker runs the system checks and ignores their messages. Projects rely on the
+    modules that the checks import: these may declare tasks, and forked processes inherit them."""
+    django = sys.modules.get("django.apps")
+    if django is not None and django.apps.ready and not os.environ.get("CELERY_SKIP_CHECKS"):
+        import_module("django.core.checks").run_checks()
 
 
 def close_django_connections() -> None:

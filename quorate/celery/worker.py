@@ -16,7 +16,7 @@ from . import beat, ids, revocations, signals
 from .builtin import INTERNAL
 from .exceptions import ImproperlyConfigured
 from .execution import work
-from .lifecycle import Lifecycle, concurrency_of
+from .lifecycle import Lifecycle, concurrency_of, run_django_checks
 from .request import Message
 from .routes import priority_of, queue_name, route_of
 from .submission import LOSSES_MAX, NO_LIMIT_SECONDS
@@ -74,6 +74,8 @@ def equip(app: Celery, module: str) -> Scheduler:
     if scheduler.is_equipped:
         return scheduler
     scheduler.home = scheduler.home or module
+    app.finalize()
+    run_django_checks()
     scheduler._load_tasks()
     if app.conf.task_always_eager:
         raise ImproperlyConfigured(

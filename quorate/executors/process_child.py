@@ -300,7 +300,9 @@ def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
     if begin.log_prints:
         keep_prints()
     if begin.is_forked:  # setting up logging or Django again would undo the application's changes
-        os.environ.update([begin.mark.split("=")] if begin.mark else ())
+        if begin.mark:
+            variable, _, value = begin.mark.partition("=")
+            os.environ[variable] = value
         return {name: vars(import_module(name)) for name in begin.modules}
     configure(begin.log_level, is_json=begin.log_json)
     django_project.set_up()

@@ -149,6 +149,11 @@ def hold(name: str) -> None:
 
 if IS_QUORATE and os.environ.get("FORKS"):
 
+    @import_module("django.core.checks").register
+    def check(**details: Any) -> list[Any]:
+        STATE["is_checked"] = True
+        return []
+
     @signals.worker_init.connect
     def use_connections(**details: Any) -> None:
         import_module("django.db").connection.ensure_connection()
@@ -160,7 +165,7 @@ if IS_QUORATE and os.environ.get("FORKS"):
             "parent": os.getppid(),
             "leads_session": os.getsid(0) == os.getpid(),
             "has_database": import_module("django.db").connection.connection is not None,
-            "is_initialised": STATE.get("worker_init"),
+            "is_initialised": STATE.get("worker_init") and STATE.get("is_checked"),
             "soft_limit": app.conf.task_soft_time_limit,
             "nested": native.submit_sync(1).result(90),
         }
