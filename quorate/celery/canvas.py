@@ -60,9 +60,11 @@ class Signature(dict[str, Any]):
 
     @property
     def app(self) -> Celery:
+        if self._app is not None:
+            return self._app
         from .app import current_application
 
-        return self._app or current_application()
+        return current_application()
 
     task = property(lambda self: self["task"], lambda self, value: self.__setitem__("task", value))
     args = property(lambda self: self["args"], lambda self, value: self.__setitem__("args", value))

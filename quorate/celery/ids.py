@@ -9,6 +9,7 @@ job's payload repeats. Nobody can derive the id of one task from that of another
 
 from __future__ import annotations
 
+import os
 import re
 import uuid
 
@@ -19,7 +20,10 @@ _WITH_JOB_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-([0
 
 def nonce(name: str, key: str | None) -> str:
     """Submissions with the same unique key share a job, so they need the same nonce."""
-    text = str(uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, f"{name} {key}"))
+    if key is None:  # The same bits as from uuid4, at a fraction of its cost.
+        bits = os.urandom(10).hex()
+        return f"{bits[:8]}-{bits[8:12]}-8{bits[13:16]}-{'89ab'[int(bits[16], 16) % 4]}{bits[17:]}"
+    text = str(uuid.uuid5(uuid.NAMESPACE_OID, f"{name} {key}"))
     return f"{text[:14]}8{text[15:23]}"
 
 

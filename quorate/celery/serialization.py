@@ -45,6 +45,8 @@ def encode(value: Any) -> Any:
     """Plain values for JSON. EncodeError for what has no such form."""
     if type(value) in PLAIN:
         return value
+    if type(value) is dict and not value:  # Most parts of a message are empty.
+        return {}
     codec = _codec()
     if codec is None:
         return _as_json(value)

@@ -139,8 +139,9 @@ class Relay:
         """Serves in a thread until `stop` or the end of the program, for those without an event
         loop."""
         self._thread = LoopThread(self.__aexit__)
+        self._thread.run(self.__aenter__())
         atexit.register(self.stop)  # before that of the thread, which would cancel the last batch
-        return self._thread.run(self.__aenter__())
+        return self
 
     def __enter__(self) -> Self:
         return self.start()

@@ -66,9 +66,11 @@ class Task:
 
     @property
     def app(self) -> Celery:
+        if self._app is not None:
+            return self._app
         from . import current_application
 
-        return self._app or current_application()
+        return current_application()
 
     @classmethod
     def bind(cls, app: Celery) -> Celery:
