@@ -19,6 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import accumulate, chain, repeat
 from pathlib import Path
 from typing import SupportsBytes
 
@@ -140,15 +141,15 @@ class Scratch:
         file = self._files[-1]() if self._files else None
         if file is None or file.size >= FILE_BYTES:
             file = self._new_file()
-        data = b"".join([part for e in values for part in (_CHECKSUM.pack(crc32(e)), e)])
+        checksums = map(_CHECKSUM.pack, map(crc32, values))
+        data = b"".join(chain.from_iterable(zip(checksums, values, strict=True)))
         done = 0
         while done < len(data):
             done += os.pwrite(file.descriptor, memoryview(data)[done:], file.size + done)
-        written = []
-        for value in values:
-            written.append(Spilled(file, file.size, len(value)))
-            file.size += _CHECKSUM.size + len(value)
-        return written
+        lengths = [*map(len, values)]
+        offsets = accumulate(map(_CHECKSUM.size.__add__, lengths), initial=file.size)
+        file.size += len(data)
+        return [*map(Spilled, repeat(file), offsets, lengths)]
 
     def _new_file(self) -> _File:
         with tempfile.TemporaryFile(dir=self.folder, buffering=0) as opened:

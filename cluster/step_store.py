@@ -55,15 +55,16 @@ def _moves(row: Function | None, first: int, wanted: Callable[[Value], bool]) ->
 def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
     """The machine may have changed a row while its values were written. A record is replaced only
     if it is still the same object in the same place."""
-    changed: dict[int, tuple[Function, list[Record]]] = {}
+    current, records = None, list[Record]()
     for (row, place, record), value in zip(moves, written, strict=True):
-        if id(row) not in changed:
-            changed[id(row)] = row, [*row.records]
-        records = changed[id(row)][1]
+        if row is not current:  # The moves of one row are next to each other.
+            if current is not None:
+                current.records = tuple(records)
+            current, records = row, [*row.records]
         if place < len(records) and records[place] is record:
             records[place] = replace(record, value=value)
-    for row, records in changed.values():
-        row.records = tuple(records)
+    if current is not None:
+        current.records = tuple(records)
 
 
 async def with_values(records: Sequence[Record]) -> list[Record]:

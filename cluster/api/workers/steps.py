@@ -69,11 +69,16 @@ def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes
 def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[int]:
     """Of what was saved; a function has one frame at a time, so these are its last ones."""
     numbers, last = [0] * len(moves), dict[int, int]()
-    room = services.step_room
+    room, rows = services.step_room, services.raft.state.tables.functions.by_job
     is_ample = room.is_ample
     for place in range(len(moves) - 1, -1, -1):
         job_id = moves[place].job_id
         # A frame cannot tell a function to wait for room. The answer to a request does.
-        if not codes[place] and (is_ample or not room.pause_seconds(job_id)):
+        if codes[place] or (not is_ample and room.pause_seconds(job_id)):
+            continue
+        records = rows[job_id].records if job_id in rows else ()
+        if job_id not in last and records and records[-1].kind == COMPLETED:  # nearly all
+            numbers[place] = last[job_id] = len(records)
+        else:
             numbers[place] = last[job_id] = last_own(services, job_id, last.get(job_id, AFTER_ALL))
     return numbers

@@ -51,17 +51,17 @@ def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[
     """What a job says after something that is refused is not booked: of a command that comes again
     because its answer was lost, it would not be known any more which part was booked."""
     codes, refused = list[int](), set[int]()
-    for move in command.moves:
-        if codes and len(codes) % AT_ONCE == 0:
+    for start in range(0, len(command.moves), AT_ONCE):
+        if start:
             yield
-        if isinstance(move, Begin):
-            begin(state, move.records)
+        for move in command.moves[start : start + AT_ONCE]:
+            if isinstance(move, Begin):
+                begin(state, move.records)
+            elif code := _advance(state, command.worker_id, move, refused, effects):
+                refused.add(move.job_id)
+                codes.append(int(code))
+                continue
             codes.append(0)
-            continue
-        code = _advance(state, command.worker_id, move, refused, effects)
-        if code:
-            refused.add(move.job_id)
-        codes.append(int(code))
     return PerJob(codes)
 
 
@@ -78,8 +78,9 @@ def _advance(
         if state.level >= ISOLATION and move.job_id in state.tables.jobs:
             return Rejected.STALE_ATTEMPT  # it is pending in a block, and a row would get this too
         return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
-    is_held = job.state == lifecycle.RUNNING and job.attempt == move.attempt
-    if not is_held or worker_id not in (0, job.worker_id):
+    if job.state != lifecycle.RUNNING or job.attempt != move.attempt:
+        return Rejected.STALE_ATTEMPT
+    if worker_id != job.worker_id and worker_id:
         return Rejected.STALE_ATTEMPT
     table = state.tables.functions
     row = table.by_job.get(job.id) or table.new(job)

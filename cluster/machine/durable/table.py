@@ -115,7 +115,10 @@ class Functions:
 
     def has_room(self, row: Function, size: int, level: int) -> bool:
         """Whether the row may grow by this size at this feature level."""
-        own, total = self.bytes_of[row.tenant] + size, self.size_bytes + size
+        total = self.size_bytes + size
+        if BYTES_MAX >= 2 * total <= LARGE_BYTES_MAX:
+            return True  # Every share fits while half of the room is free.
+        own = self.bytes_of[row.tenant] + size
         if level < ISOLATION or not self.large.total:
             return _fits(row, own, total, BYTES_MAX)
         own_large, large = self.large.by_owner.get(row.tenant, 0), self.large.total
@@ -137,9 +140,12 @@ class Functions:
         """`size` is that of the record, for who has asked for it."""
         self.by_job[row.job_id] = row
         row.records += (record,)
-        self._grow(row, size or record.size)
-        if len(record.value) >= LARGE_VALUE_BYTES:
-            self._add_large(row, len(record.value), len(row.records) - 1)
+        size = size or record.size
+        row.size += size  # This is `_grow` for a positive size, without its two calls.
+        self.size_bytes += size
+        self.bytes_of[row.tenant] += size
+        if (length := len(record.value)) >= LARGE_VALUE_BYTES:
+            self._add_large(row, length, len(row.records) - 1)
 
     def put_records(self, row: Function, records: tuple[Record, ...]) -> None:
         """In place of those that it has."""
