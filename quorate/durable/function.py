@@ -420,7 +420,12 @@ class Function:
 
     def _look_at_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
         """Finds the timers and the clean-up of the tasks that await the task of this call."""
-        is_new_task, awaiters = not timers.is_watched(task), self._find_timers(call)
+        is_new_task = not timers.is_watched(task)
+        if is_new_task and task is self._context.main_task and not timers.may_be_awaited(task):
+            timers.watch(task, self._task_awaited, self._wait_timed_out)
+            self._watched_main = task
+            return
+        awaiters = self._find_timers(call)
         for each in [task, *awaiters] if is_new_task else ():
             timers.watch(each, self._task_awaited, self._wait_timed_out)
             if each is not task and not self._has_clean_up and not self.store.is_alone:
@@ -645,13 +650,17 @@ class Function:
             self.is_unfinished
             or bool(self._receives or self._event_waits)
             or self._context.is_cleaning_up
-            or bool(self._past.unclaimed)
+            or bool(self._past.unclaimed or self._abandoned)
         )
 
     async def finish(
         self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
     ) -> None:
         """The function has returned, or has raised `error`."""
+        unawaited = self._context.unawaited
+        if not self.needs_finish and (unawaited is None or not unawaited.may_begin()):
+            self._is_finishing = True
+            return
         if self._context.is_cleaning_up:
             with suppress(asyncio.CancelledError):  # The attempt is stopped, or leaves its worker.
                 await self._clean_up_branches()

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from contextvars import Context as Variables
 from functools import cached_property, partial
 from itertools import takewhile
@@ -245,9 +244,11 @@ def watch(task: Task, on_wait: Callable[[Task], None], timed_out: Callable[[obje
     """Calls `on_wait` when somebody begins to wait for this task, and `timed_out` with the key of
     the timer when an `asyncio.wait` for it times out. Nothing is cancelled then, so the only sign
     is that the wait removes its callback from the task, before the waiting code goes on."""
-    with suppress(AttributeError):  # A custom kind of task takes no attributes.
+    try:
         task.remove_done_callback = partial(_remove, ref(task), timed_out)  # type: ignore
         task.add_done_callback = partial(_add, ref(task), on_wait)  # type: ignore
+    except AttributeError:  # A custom kind of task takes no attributes.
+        return
 
 
 def _add(watched: ref[Task], on_wait: Callable[[Task], None], /, *args: Any, **more: Any) -> None:

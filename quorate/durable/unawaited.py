@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Coroutine
+from inspect import CORO_CREATED
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NonRetryable
@@ -33,8 +34,8 @@ class Unawaited:
         self._look_at = LOOK_AT
 
     def add(self, call: Call) -> None:
-        calls = self._calls
-        if calls and calls[-1].cr_frame is None:  # type: ignore[attr-defined]
+        calls: list[Any] = self._calls
+        if calls and calls[-1].cr_frame is None:
             calls[-1] = call  # The previous call has ended, as is usual.
             return
         calls.append(call)
@@ -44,7 +45,8 @@ class Unawaited:
 
     def _left(self) -> list[Call]:
         """A call that was cancelled before it began is closed, and not among them."""
-        return [c for c in self._calls if inspect.getcoroutinestate(c) == inspect.CORO_CREATED]
+        calls: list[Any] = self._calls
+        return [c for c in calls if c.cr_frame and inspect.getcoroutinestate(c) == CORO_CREATED]
 
     def may_begin(self) -> bool:
         """Whether a call has not begun yet, as that of a task that was created a moment ago."""

@@ -100,7 +100,7 @@ STEPS = {
     "machine: submit, delayed": about(1.2, 0.3),
     "machine: assign": about(1.8, 0.25),
     "machine: complete": about(1.6, 0.3),
-    "machine: save a step of a function": about(404.2),
+    "machine: save a step of a function": about(345.2),
     "machine: fail, retried": about(595.7),
     "machine: fail, dead": about(600.7),
     "machine: cancel, pending": about(85.1),
@@ -133,7 +133,7 @@ STEPS = {
     "leader: submit and assign, one at a time": about(7272.0, 0.05),
     "worker: run a no-op, 1,000 at a time": about(326.0),
     "worker: run a no-op, one at a time": about(1169.1),
-    "worker: save a step, of 100 functions side by side": about(1830.1),
+    "worker: save a step, of 100 functions side by side": about(1394.5),
 }
 
 # Of one replica: the state, ready queues and metrics.
