@@ -6,7 +6,7 @@ Each conversation belongs to an encrypted tenant. It saves 100 KB of random digi
 event. When all sleep, every node is killed and started again. Then all conversations wake, check
 what they had saved, and finish. The exit code is 1 if one does not, or if the replicas differ.
 
-The data goes to the temporary folder. Each node needs about six times the size of all results.
+The data goes to the temporary folder. Each node needs up to six times the size of all results.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class Function:
         # By its key, each timer of a task that awaits open calls, with those calls.
         self._timed: dict[object, tuple[Timer, dict[_Call, None]]] = {}
         self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
-        self._watched_main: Any = None  # The main task, once it has made a call.
+        self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
         self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
@@ -214,8 +214,8 @@ class Function:
         past, task = self._past, self._watched_main
         if (
             not self._is_new
-            or task is None
             or task is not asyncio.current_task()
+            or task is None
             or len(self._open) > 1
             or past.saved
             or past.cancellation
@@ -235,8 +235,9 @@ class Function:
         ):
             return False
         if not self.store.is_alone:
+            last = getattr(task.get_coro(), "cr_frame", None)
             # The two frames below this one are those of `run` and of its caller in this package.
-            exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), task.get_coro().cr_frame)
+            exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), last)
             if exists:
                 self._has_clean_up = True
             if self._has_clean_up and not past.has_clean_up:

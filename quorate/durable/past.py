@@ -66,7 +66,9 @@ class Past:
             self._reading = asyncio.create_task(self._read(), context=Variables())
         if not self._reading.done():
             read = asyncio.get_running_loop().create_future()  # `asyncio.wait` costs far more.
-            self._reading.add_done_callback(lambda _: read.done() or read.set_result(None))
+            self._reading.add_done_callback(
+                lambda _: None if read.done() else read.set_result(None)
+            )
             await read
         self._reading.result()
 
