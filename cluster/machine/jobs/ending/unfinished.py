@@ -111,13 +111,15 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
         _end_cleaned_up(state, job, reason, failure.log, effects)
         return
     retry_at_ms = max(failure.retry_at_ms, state.now_ms)
-    is_late = _is_past_deadline(job, retry_at_ms) or failure.error_message == DEADLINE_TEXT
+    is_late = 0 < extra.deadline_ms <= retry_at_ms
     # A function that has raised an error has run its `finally` blocks on the way out.
-    if is_late and failure.outcome != "failed" and clean_up_after_deadline(state, job):
-        _come_back(state, job, state.now_ms, effects)
-        return
+    if extra.deadline_ms and failure.outcome != "failed":
+        is_deadline = is_late or failure.error_message == DEADLINE_TEXT
+        if is_deadline and clean_up_after_deadline(state, job):
+            _come_back(state, job, state.now_ms, effects)
+            return
     job.failures += 1
-    if not failure.retry_at_ms or _is_past_deadline(job, retry_at_ms):
+    if is_late or not failure.retry_at_ms:
         finished = Finished(
             job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
         )
