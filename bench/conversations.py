@@ -18,6 +18,7 @@ import re
 import sys
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from bench.harness import QUIET, replicas_equal, rss_mb
@@ -70,6 +71,19 @@ async def submit(cluster: LocalCluster, count: int, turns: int) -> None:
             raise RuntimeError(f"a submission was refused: {status} {told}")
 
 
+def patient(check: Callable[[], Awaitable[bool]]) -> Callable[[], Awaitable[bool]]:
+    """On a busy machine one request may time out, which must not end a run of an hour."""
+
+    async def tolerant() -> bool:
+        try:
+            return await check()
+        except RuntimeError as error:
+            print(f"{error}; asking again", file=sys.stderr)
+            return False
+
+    return tolerant
+
+
 async def run(folder: Path, count: int, nodes: int, turns: int) -> bool:
     env = {"QUORATE_ENCRYPTION_KEY": f"{TENANT}={random.randbytes(32).hex()}"}
     began_s = time.monotonic()
@@ -87,18 +101,24 @@ async def run(folder: Path, count: int, nodes: int, turns: int) -> bool:
         is_saved = float(saved[0]) >= count * CONVERSATION_BYTES * 4 / 3  # Envelopes are base64.
         return is_saved and not (await cluster.jobs())["running"]
 
+    async def all_ended() -> bool:
+        await asyncio.sleep(2)
+        counts = await cluster.jobs()
+        return sum(counts.get(end, 0) for end in ("completed", "failed", "cancelled")) >= count
+
     async with LocalCluster(folder, nodes, FLAGS, env) as cluster:
         await cluster.until(is_encrypted, "the tenant's key")
         report("empty")
         await submit(cluster, count, turns)
         await cluster.worker("w1", "bench.conversations:app", 50, ("--queues", QUEUE))
-        await cluster.until(all_sleep, "all conversations to sleep", PHASE_SECONDS_MAX)
+        await cluster.until(patient(all_sleep), "all conversations to sleep", PHASE_SECONDS_MAX)
         report("asleep")
         await cluster.kill_all_nodes()
         await asyncio.gather(*(node.start() for node in cluster.nodes))
         await cluster.ready(PHASE_SECONDS_MAX)
         report("killed and restarted")
         await cluster.request("POST", f"/v1/events/{TENANT}.{EVENT}", json={})
+        await cluster.until(patient(all_ended), "all conversations to end", PHASE_SECONDS_MAX)
         counts = await cluster.finished(PHASE_SECONDS_MAX)
         report("finished")
         are_equal = await replicas_equal(cluster)

@@ -110,16 +110,16 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
         _end_cleaned_up(state, job, reason, failure.log, effects)
         return
-    retry_at_ms = max(failure.retry_at_ms, state.now_ms)
-    is_late = 0 < extra.deadline_ms <= retry_at_ms
     # A function that has raised an error has run its `finally` blocks on the way out.
     if extra.deadline_ms and failure.outcome != "failed":
+        is_late = extra.deadline_ms <= max(failure.retry_at_ms, state.now_ms)
         is_deadline = is_late or failure.error_message == DEADLINE_TEXT
         if is_deadline and clean_up_after_deadline(state, job):
             _come_back(state, job, state.now_ms, effects)
             return
     job.failures += 1
-    if is_late or not failure.retry_at_ms:
+    retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
+    if not retry_at_ms or 0 < extra.deadline_ms <= retry_at_ms:
         finished = Finished(
             job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
         )
