@@ -145,11 +145,18 @@ up() {
   until_true ip -n $space route add $services dev pods src "${pods%.0/24}.1"
 }
 
+# Waits for the process to exit, because the API server hangs in its shutdown if etcd goes first.
+finish() {
+  kill "$1" 2> /dev/null || return 0
+  for _ in $(seq 50); do kill -0 "$1" 2> /dev/null || return 0; sleep 0.2; done
+  kill -KILL "$1" 2> /dev/null || true
+}
+
 down() {
   within kubectl delete --all --all-namespaces --grace-period=1 --timeout=60s \
     deployments,statefulsets,jobs,pods > /dev/null 2>&1 || true
   for program in kubelet kube-proxy coredns kube-scheduler kube-controller-manager kube-apiserver etcd; do
-    kill "$(cat $home/log/$program.pid)" 2> /dev/null || true
+    finish "$(cat $home/log/$program.pid)"
   done
   for number in $(pgrep -f "containerd-shim.* -address $socket"); do kill "$number"; done
   kill "$(cat $home/log/containerd.pid)" 2> /dev/null || true

@@ -53,6 +53,10 @@ class KubernetesEngine:
                 return False
             _good(reply)  # Other conflicts are temporary, such as concurrent updates of a quota.
         if not reply.is_ok:
+            # Quotas and admission policies are checked before the name, so the Job may exist.
+            found = await self._api.call("GET", f"{self._api.jobs}/{name}")
+            if found.is_ok:
+                return False
             text = f"Kubernetes rejected the Job: {reply.message}"
             raise (WorkFailed if "exceeded quota" in text else EngineRefused)(text)
         return True

@@ -49,7 +49,7 @@ class RayApi(HttpApi):
                     if message.type is aiohttp.WSMsgType.TEXT:
                         yield message.data
 
-    async def whole_log(self, name: str) -> AsyncGenerator[str]:
+    async def whole_log(self, name: str, node_id: str) -> AsyncGenerator[str]:
         """Yields the complete log of a finished program, or raises EngineAway."""
         async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as answer:
             reply = await reply_of(answer)
@@ -57,10 +57,10 @@ class RayApi(HttpApi):
             yield reply.body["logs"]
             return
         error = EngineAway(f"Ray answered {reply.status}: {brief(reply)}")
-        if reply.status != 500:
+        if reply.status != 500 or not node_id:
             raise error
         # The Jobs API answers 500 if a log is not UTF-8. The State API serves the raw bytes.
-        query = {"submission_id": name, "lines": "-1"}
+        query = {"submission_id": name, "node_id": node_id, "lines": "-1"}
         decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         text = io.IncrementalNewlineDecoder(decoder, translate=True)  # Like the Jobs API.
         async with self.open(

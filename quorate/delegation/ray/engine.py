@@ -53,7 +53,8 @@ class RayEngine:
         number, pause = int(after or 0), TAIL_SECONDS
         while (job := await seen(self._api, name)) is not None:
             is_over, count, before = job["status"] in OVER, 0, number
-            pieces = self._api.whole_log(name) if is_over else self._api.log(name)
+            node_id = job.get("driver_node_id") or ""
+            pieces = self._api.whole_log(name, node_id) if is_over else self._api.log(name)
             try:
                 async with aclosing(_split(pieces, is_final=is_over)) as lines:
                     async for text in lines:

@@ -174,3 +174,11 @@ async def test_a_result_that_the_scheduler_has_discarded_fails_the_job(
     await client.run_on_scheduler(keep_the_last_line)
     with pytest.raises(base.WorkFailed, match="its result is missing"):
         await attempt(cluster, ContextStub(attempt=2, after=stub), "")
+
+
+def test_a_second_run_of_a_task_is_announced() -> None:
+    from quorate.delegation.dask.engine import _Log
+
+    events = [(0, ("a", 0, ["one", "two"])), (1, ("b", 0, ["one"]))]
+    lines = [(line.place, line.is_restart) for line in _Log("a:1").read(events)]
+    assert lines == [("a:2", False), ("b:0", True), ("b:1", False)]

@@ -382,6 +382,18 @@ async def test_a_job_that_exceeds_its_deadline_is_not_started_again(
         await task
 
 
+async def test_a_running_job_is_adopted_although_it_has_used_up_the_quota(
+    rig: Rig, tmp_path: Path
+) -> None:
+    stub = ContextStub()
+    task = await waiting(rig, stub, tmp_path / "go")
+    task.cancel()
+    await asyncio.wait((task,))
+    (tmp_path / "go").touch()
+    rig.server.faults = [(403, {})]
+    assert await rig.run(ContextStub(attempt=2, after=stub)) == 7
+
+
 async def test_a_refused_watch_is_followed_by_a_pause(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
