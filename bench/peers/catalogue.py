@@ -70,7 +70,7 @@ HIREDIS = "hiredis==3.5.0"
 UVLOOP = "uvloop==0.24.0"
 
 _QUORATE = "python -m quorate worker quorate_peer:app --queues default --log-level warning --slots"
-_HUEY = "huey_consumer huey_peer.{} -k thread -q -w {}"
+_HUEY = "huey_consumer huey_peer.{} -q -k {} -w {}"
 _DRAMATIQ = "dramatiq dramatiq_peer -p 1 -t"
 _CELERY = (
     "celery -A celery_peer worker -P threads -l warning --without-gossip --without-mingle "
@@ -130,14 +130,19 @@ PEERS = (
     replace(_ONE, name="quorate-1-async", title=f"{_ONE.title}, `async def`", env=_ASYNC,
             tables=(SINGLES,)),
     Peer(
-        "huey", "Huey", "redis", ("huey[redis]==3.5.4", HIREDIS), _HUEY.format("huey", 8),
-        f"{_THREADS}, `notify_result` for round trips", ALL_SINGLES,
-        {WAITING: _HUEY.format("huey", 64), ROUND_TRIPS: _HUEY.format("notifying", 8)},
+        "huey", "Huey", "redis", ("huey[redis]==3.5.4", HIREDIS),
+        _HUEY.format("huey", "process", 8),
+        "8 processes (64 threads for tasks that wait), `notify_result` for round trips",
+        ALL_SINGLES,
+        {WAITING: _HUEY.format("huey", "thread", 64),
+         ROUND_TRIPS: _HUEY.format("notifying", "process", 8)},
         keeps_results=True,
     ),
     Peer(
         "dramatiq", "Dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS), f"{_DRAMATIQ} 8",
-        f"{_THREADS}, results only for round trips", ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
+        f"{_THREADS}, prefetch 200, polls every 20 ms at least, results only for round trips",
+        ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
+        env={"dramatiq_queue_prefetch": "200", "dramatiq_worker_timeout": "20"},
     ),
     Peer(
         "celery", "Celery", "redis", ("celery[redis]==5.7.0", HIREDIS), f"{_CELERY} 8",

@@ -7,6 +7,7 @@ tasks and producers write, all from one clock. The servers are only asked whethe
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import sys
@@ -29,6 +30,7 @@ RATE_PER_S = 200
 BOOT_S = 60.0
 STALL_S = 20.0  # without progress
 WARM_SHARE = 0.25  # of the duration of a measurement
+JIT_WARM_SHARE = 1.0  # Node.js compiles code only after it has run many times.
 
 Figures = dict[str, float]  # one row of one table in one round, by column
 
@@ -49,6 +51,12 @@ class Timing:
     seconds: float
     submit_seconds: float
     cpu_s: Sequence[float]  # of the servers, the worker and the clients, until all is finished
+
+    @property
+    def capacity(self) -> float:
+        """An estimate of the peer's rate. It also considers CPU time, so that one stall during the
+        warm-up does not leave too few jobs for the measurement."""
+        return self.count / min(self.seconds, 2 * sum(self.cpu_s))
 
 
 class Run:
@@ -130,11 +138,13 @@ class Run:
     async def timed(self, seconds: float, least: int, tasks: Sequence[str] = kit.QUICK) -> Timing:
         """Warm up with growing loads, then measure one that takes about `seconds`."""
         await self.load(len(self.clients), tasks)  # Everybody connects and loads their code.
-        warm = await self.load(least, tasks)
-        while warm.seconds < seconds * WARM_SHARE / 2:
-            enough = int(warm.count / warm.seconds * seconds * WARM_SHARE)
-            warm = await self.load(enough, tasks)
-        return await self.load(max(int(warm.count / warm.seconds * seconds), least), tasks)
+        timing = await self.load(least, tasks)
+        if seconds <= timing.count / timing.capacity:
+            return timing  # The peer is so slow that this load was long enough.
+        warm_s = seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE)
+        while timing.count < timing.capacity * warm_s / 2:
+            timing = await self.load(math.ceil(timing.capacity * warm_s), tasks)
+        return await self.load(max(int(timing.capacity * seconds), least), tasks)
 
     async def _all_ran(self, stall_s: float) -> None:
         seen, since, expected = -1, time.monotonic(), self.submitted * self.records_each

@@ -21,7 +21,7 @@ NATS_HINT = "nats-server (Debian: apt-get install nats-server)"
 POSTGRES_HINT = "initdb and postgres 13 or later (Debian: apt-get install postgresql)"
 RESTATE_PACKAGE = "@restatedev/restate-server@1.8.1"
 # The servers that come from conda-forge: the program and its package.
-CONDA = {"redis-8": (REDIS_8, "redis-server=8.8"), "temporal": (TEMPORAL, "temporalio-cli")}
+CONDA = {"redis-8": (REDIS_8, "redis-server=8.8"), "temporal": (TEMPORAL, "temporalio-cli=1.7")}
 _INSTALLED = "installed.txt"
 
 

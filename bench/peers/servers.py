@@ -212,7 +212,7 @@ def program(kind: str) -> str:
 def release(kind: str) -> str:
     """The major and minor version that the server reports."""
     done = subprocess.run([program(kind), "--version"], capture_output=True, text=True, check=True)
-    found = re.search(r"\d+\.\d+", done.stdout)
+    found = re.search(r"\d+\.\d+", done.stdout.rpartition("(Server ")[2])  # as Temporal has it
     return found[0] if found else ""
 
 

@@ -112,7 +112,7 @@ def title(peer: Peer) -> str:
     if peer.server == "restate":
         return f"{peer.title} {server}"
     if peer.server == "temporal":
-        return f"{peer.title}, development server of CLI {server}"
+        return f"{peer.title} {server}, development server"
     store = "PostgreSQL" if peer.server == "postgres" else "Redis"
     release = ".".join(peer.version.split(".")[:2])
     language = " (Node.js)" if peer.is_node else ""
