@@ -26,7 +26,7 @@ from bench.peers import disk, install, page, table
 from bench.peers.catalogue import NOT_INSTALLABLE, PEERS, TABLES, Peer, chosen
 from bench.peers.harness import Figures, Plan, measure
 
-PEER_S = 180.0  # the limit for one peer in one round; most take 3 to 15 s
+START_S = 120.0  # the limit for starting and warming up one peer; most need a few seconds
 T = TypeVar("T")
 
 
@@ -37,7 +37,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tables", default="", help=f"some of {', '.join(TABLES)}; singles is row P17")
     add("--seconds", type=float, default=Plan.seconds, help="duration of a throughput measurement")
     add("--latency-s", type=float, default=Plan.latency_s, help="duration of the latency run")
-    add("--rounds", type=int, default=1, help="how many times all peers take their turn")
+    add("--rounds", type=int, default=1, help="how many times each figure is measured")
     add("--fill", action="store_true", help="write the tables into docs/judge/comparison.md")
     add("--check", action="store_true", help="only report what this machine lacks")
     add("--install", action="store_true", help="only install the peers")
@@ -91,16 +91,18 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
     folder, plan = arguments.folder, Plan(arguments.seconds, arguments.latency_s)
     states, failed = [_state(folder)], dict[str, str]()
     rounds: list[dict[tuple[str, str], Figures]] = [{} for _ in range(arguments.rounds)]
-    for number, found in enumerate(rounds, 1):
-        for peer in peers:
+    for number in range(1, len(rounds) + 1):
+        for peer in (peer for peer in peers if peer.takes_turns or number == 1):
+            filled = [rounds[number - 1]] if peer.takes_turns else rounds
             turn, began = f"{peer.name}, {peer.workload}, round {number}", time.monotonic()
             try:
-                figures = _one(peer, plan, folder, arguments.keep)
+                figures = _one(peer, plan, len(filled), folder, arguments.keep)
             except Exception as error:  # The other peers and rounds are still measured.
                 failed[turn] = (str(error) or repr(error)).splitlines()[0][:300]
                 print(f"{turn} failed: {error or repr(error)}", file=sys.stderr, flush=True)
                 continue
-            found |= {(name, peer.name): each for name, each in figures.items()}
+            for found, by_table in zip(filled, figures, strict=True):
+                found |= {(name, peer.name): each for name, each in by_table.items()}
             print(f"{turn}: done in {time.monotonic() - began:.1f} s", file=sys.stderr, flush=True)
         states.append(_state(folder))
     now = datetime.now(UTC).strftime("%Y-%m-%d %H:%M")
@@ -120,21 +122,22 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
     return 1 if failed else 0
 
 
-def _one(peer: Peer, plan: Plan, place: Path, keep: bool) -> dict[str, Figures]:
+def _one(peer: Peer, plan: Plan, rounds: int, place: Path, keep: bool) -> list[dict[str, Figures]]:
     folder = Path(tempfile.mkdtemp(prefix=f"peers-{peer.name}-", dir=place))
     folder.chmod(0o755)  # PostgreSQL runs as another user in a folder below this one.
+    limit_s = START_S + 20 * rounds * (plan.seconds + plan.latency_s)
     try:
-        return asyncio.run(_interruptible(measure(peer, plan, folder)))
+        return asyncio.run(_interruptible(measure(peer, plan, folder, rounds), limit_s))
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-async def _interruptible(work: Coroutine[Any, Any, T]) -> T:
+async def _interruptible(work: Coroutine[Any, Any, T], limit_s: float) -> T:
     """SIGTERM ends the run as Ctrl-C does, so that no server is left behind."""
     task = asyncio.ensure_future(work)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    async with asyncio.timeout(PEER_S):
+    async with asyncio.timeout(limit_s):
         return await task
 
 

@@ -22,6 +22,8 @@ SINGLES, LATENCY, WAITING, ROUND_TRIPS = "singles", "latency", "waiting", "round
 BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
 TABLES = (*ALL_SINGLES, BATCHES, DURABLE)
+# The peers against which Quorate's targets are set.
+CLOSEST = ("huey", "dramatiq", "celery", "chasquimq", "bullmq", "dbos", "restate")
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,12 @@ class Peer:
     @property
     def is_quorate(self) -> bool:
         return not self.packages
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether it is started anew in each round. The others run all their rounds back to back
+        after one start, which saves minutes but makes their figures more sensitive to drift."""
+        return self.is_quorate or (self.name in CLOSEST and self.workload != BATCHES)
 
     @property
     def version(self) -> str:
@@ -140,7 +148,7 @@ PEERS = (
     ),
     Peer(
         "dramatiq", "Dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS), f"{_DRAMATIQ} 8",
-        f"{_THREADS}, prefetch 200, polls every 20 ms at least, results only for round trips",
+        f"{_THREADS}, prefetch 200, idle polling every 20 ms, results only for round trips",
         ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
         env={"dramatiq_queue_prefetch": "200", "dramatiq_worker_timeout": "20"},
     ),

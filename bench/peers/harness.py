@@ -49,7 +49,6 @@ class Timing:
 
     count: int
     seconds: float
-    submit_seconds: float
     cpu_s: Sequence[float]  # of the servers, the worker and the clients, until all is finished
 
     @property
@@ -74,6 +73,7 @@ class Run:
         ]
         self.worker: Process | None = None
         self.submitted = 0
+        self._counts: dict[Sequence[str], int] = {}  # the size of a measured load, by its tasks
         self.records_each = kit.STEPS if peer.workload == catalogue.DURABLE else 1
 
     def _env(self, role: str, client: int | None = None) -> dict[str, str]:
@@ -133,18 +133,18 @@ class Run:
         await self._nothing_left()
         cpu_s = [cpu_seconds(group) - s for group, s in zip(self.groups(), before, strict=True)]
         end_ns = max(submitted_ns, self.ledger.last_ns())
-        return Timing(count, (end_ns - start_ns) / 1e9, (submitted_ns - start_ns) / 1e9, cpu_s)
+        return Timing(count, (end_ns - start_ns) / 1e9, cpu_s)
 
     async def timed(self, seconds: float, least: int, tasks: Sequence[str] = kit.QUICK) -> Timing:
-        """Warm up with growing loads, then measure one that takes about `seconds`."""
-        await self.load(len(self.clients), tasks)  # Everybody connects and loads their code.
-        timing = await self.load(least, tasks)
-        if seconds <= timing.count / timing.capacity:
-            return timing  # The peer is so slow that this load was long enough.
-        warm_s = seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE)
-        while timing.count < timing.capacity * warm_s / 2:
-            timing = await self.load(math.ceil(timing.capacity * warm_s), tasks)
-        return await self.load(max(int(timing.capacity * seconds), least), tasks)
+        """Measure a load that takes about `seconds`. The first call warms up with growing loads."""
+        if tasks not in self._counts:
+            await self.load(len(self.clients), tasks)  # Everybody connects and loads their code.
+            timing = await self.load(least, tasks)
+            warm_s = seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE)
+            while timing.count < timing.capacity * warm_s / 2:
+                timing = await self.load(math.ceil(timing.capacity * warm_s), tasks)
+            self._counts[tasks] = max(int(timing.capacity * seconds), least)
+        return await self.load(self._counts[tasks], tasks)
 
     async def _all_ran(self, stall_s: float) -> None:
         seen, since, expected = -1, time.monotonic(), self.submitted * self.records_each
@@ -167,14 +167,19 @@ class Run:
             await asyncio.sleep(0.02)
 
 
-async def measure(peer: Peer, plan: Plan, folder: Path) -> dict[str, Figures]:
-    """The peer's figures by table. Raises ValueError unless every job ran exactly once."""
-    run, figures = Run(peer, folder), {}
+async def measure(
+    peer: Peer, plan: Plan, folder: Path, rounds: int = 1
+) -> list[dict[str, Figures]]:
+    """The peer's figures by table, for each round. Raises ValueError unless every job ran exactly
+    once."""
+    run = Run(peer, folder)
+    figures: list[dict[str, Figures]] = [{} for _ in range(rounds)]
     try:
         await run.start()
         for table in peer.tables:
             await run.use_worker(table)
-            figures[table] = await MEASUREMENTS[table](run, plan)
+            for found in figures:
+                found[table] = await MEASUREMENTS[table](run, plan)
     finally:
         await run.stop()
     if faults := check(range(run.submitted * run.records_each), run.ledger.ran()):
@@ -223,11 +228,11 @@ async def _latency(run: Run, plan: Plan) -> Figures:
 
 
 async def _waiting(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds * 2 / 3, 16 * PRODUCERS, [kit.WAITING]))
+    return _throughput(await run.timed(plan.seconds * 2 / 3, 16 * PRODUCERS, (kit.WAITING,)))
 
 
 async def _round_trips(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds * 2 / 3, 4 * PRODUCERS, [kit.ROUND_TRIP]))
+    return _throughput(await run.timed(plan.seconds * 2 / 3, 4 * PRODUCERS, (kit.ROUND_TRIP,)))
 
 
 async def _batches(run: Run, plan: Plan) -> Figures:

@@ -59,7 +59,7 @@ def _conditions(rounds: int, missing: Mapping[str, str], folder: Path) -> str:
     text = (
         f"All processes share one machine with {os.cpu_count()} cores ({processor()}, Python "
         f"{platform.python_version()}, {disk.kind(folder)}, {disk.sync_ms(folder):.1f} ms per "
-        f"fdatasync). The systems take turns. Rounds: {rounds}. Each figure is the median, and ± "
+        f"fdatasync). Rounds: {rounds}. Each figure is the median, and ± "
         "is half of the range between the lowest and the highest round."
     )
     text += "".join(f" Not measured: {name} ({why})." for name, why in missing.items())

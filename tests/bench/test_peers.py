@@ -64,7 +64,8 @@ async def measure_inline(
     monkeypatch.setattr(harness, "PRODUCERS", 2)
     env = {switch: "1"}
     peer = catalogue.Peer("inline", "", "", (), "", "", tables, env=env, keeps_results=True)
-    return await harness.measure(peer, harness.Plan(seconds=0, latency_s=0.02), folder)
+    _, second = await harness.measure(peer, harness.Plan(0, latency_s=0.02), folder, rounds=2)
+    return second
 
 
 def singles(**rates: float) -> table.Round:
@@ -150,6 +151,29 @@ def test_the_file_system_is_the_innermost_mount(tmp_path: Path) -> None:
 def test_every_peer_has_its_adapter_and_a_pinned_version() -> None:
     assert [p.name for p in PEERS if not (ADAPTERS / p.client.split()[1]).is_file()] == []
     assert [peer.name for peer in PEERS if peer.packages and "==" not in peer.packages[0]] == []
+
+
+def test_every_peer_is_measured_in_every_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    starts: list[str] = []
+    rates = iter([100, 10, 20, 30, 200, 300])
+
+    async def measure(peer: catalogue.Peer, plan: object, folder: Path, rounds: int) -> object:
+        starts.append(peer.name)
+        return [{"singles": CPU | {"rate": next(rates)}} for _ in range(rounds)]
+
+    monkeypatch.setattr("bench.peers.__main__.measure", measure)
+    monkeypatch.setattr("bench.peers.__main__._obstacle", lambda peer: "")
+    monkeypatch.setattr(disk, "SYNCS", 1)
+    flags = ["--only", "quorate,saq", "--tables", "singles", "--rounds", "3", "--no-record"]
+    monkeypatch.setattr(sys, "argv", ["peers", *flags, "--folder", str(tmp_path)])
+    assert peers_main() == 0
+    assert starts == ["quorate", "saq", "quorate", "quorate"]
+    printed = capsys.readouterr().out
+    assert "| 200 ±50% |" in printed
+    assert "| 20 ±50% |" in printed
+    assert "* quorate: 10.00 x saq" in printed
 
 
 def test_peers_and_tables_can_be_chosen() -> None:
