@@ -15,7 +15,6 @@ from weakref import WeakSet
 
 from msgspec import UNSET
 
-from . import outbox as outboxes
 from .application import declared
 from .application.callables import as_function
 from .application.definitions import (
@@ -28,6 +27,7 @@ from .application.definitions import (
 from .application.hooks import Hooks
 from .application.keyed import is_computed
 from .application.kinds import Kind, kind_of
+from .application.outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .application.reactions import Reaction, ReactionOptions, begun_by
 from .application.worker_defaults import WorkerDefaults, WorkerFlags
 from .client import Client
@@ -367,7 +367,7 @@ class Scheduler:
             return await task.submit_whole(payload, {**options})
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
-            return (await outboxes.submit([job_request(name, payload, options)], outbox))[0]
+            return (await submit_to_outbox([job_request(name, payload, options)], outbox))[0]
         return await self.client.submit(name, payload, **options)
 
     def submit_sync(
@@ -379,7 +379,7 @@ class Scheduler:
             return task.submit_whole_sync(payload, {**options})
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
-            return outboxes.submit_sync([job_request(name, payload, options)], outbox)[0]
+            return submit_to_outbox_sync([job_request(name, payload, options)], outbox)[0]
         client, thread = self.sync_parts()
         return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
 
@@ -390,7 +390,7 @@ class Scheduler:
         `outbox`: a database connection, with whose transaction the jobs commit."""
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
-            return await outboxes.submit(requests, outbox)
+            return await submit_to_outbox(requests, outbox)
         return await self.client.submit_many(requests)
 
     def submit_many_sync(
@@ -399,7 +399,7 @@ class Scheduler:
         """`submit_many` for code without an event loop."""
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
-            return outboxes.submit_sync(requests, outbox)
+            return submit_to_outbox_sync(requests, outbox)
         client, thread = self.sync_parts()
         handles = thread.call(client.submit_many(requests))
         return [SyncHandle(handle, thread) for handle in handles]

@@ -24,9 +24,9 @@ from .requests import JobRequest, SubmitOptions, job_request
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
+from .submission_watchers import submitting
 from .transport import Consistency, Transport
 from .waiting import BlockingWaiter, Waiter
-from .watchers import submitting
 from .wire.cluster import TransferRequest, UpgradeRequest
 
 if TYPE_CHECKING:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
+from . import current_job
 from .attempts.job_log import LOG_BYTES_MAX, BoundedLog, JobLogger
+from .current_job import comes_first, waiting_for_others
 from .durable.calls import Calls
 from .wire.parsing.traces import traceparent
 
@@ -27,9 +28,16 @@ if TYPE_CHECKING:
     from .durable.store import Store
     from .durable.unawaited import Unawaited
     from .errors import RetryLater
-    from .executors.process_steps import ProcessSteps
 
-__all__ = ["LOG_BYTES_MAX", "BoundedLog", "Context", "JobLogger", "current"]
+__all__ = [
+    "LOG_BYTES_MAX",
+    "BoundedLog",
+    "Context",
+    "JobLogger",
+    "comes_first",
+    "current",
+    "waiting_for_others",
+]
 
 StopReason = Literal["timeout", "cancelled", "shutdown", "lost", "waiting"]
 
@@ -60,6 +68,13 @@ class Port(Protocol):
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
         return
+
+
+class InProcess(Protocol):
+    """The worker's side of a durable function that runs in a pool process."""
+
+    def look(self) -> None:
+        """Tells the process to check whether one of its waits is over."""
 
 
 class _NoPort(Port):
@@ -133,7 +148,7 @@ class Context(Calls):
         self._store: Store | None = None
         self.threads: Threads | None = None  # that wait for calls
         self.unawaited: Unawaited | None = None  # calls that may have been forgotten
-        self.in_process: ProcessSteps | None = None  # of a function that lives there
+        self.in_process: InProcess | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
         self.offspring: dict[Any, Offspring] = {}  # by how it is ended
         self._log: BoundedLog | None = None
@@ -434,7 +449,8 @@ class Context(Calls):
 
 GetContext = Callable[[], Context]  # makes the Context when it is asked for the first time
 
-CURRENT: ContextVar[GetContext] = ContextVar("quorate_current")
+# Whoever runs a job sets it to a full Context.
+CURRENT = cast("ContextVar[GetContext]", current_job.CURRENT)
 
 
 def current() -> Context:
@@ -447,25 +463,3 @@ def current() -> Context:
             "thread that a task began itself needs to be given its ctx"
         ) from None
     return get_context()
-
-
-@contextmanager
-def waiting_for_others() -> Iterator[None]:
-    """A job that waits for another one here takes no slot meanwhile; others are not concerned."""
-    get_context = CURRENT.get(None)
-    if get_context is None:
-        yield
-        return
-    context = get_context()
-    context.waits(+1)
-    try:
-        yield
-    finally:
-        context.waits(-1)
-
-
-def comes_first() -> bool:
-    """Whether what is submitted here has to be urgent. Where many jobs wait for others, ever more
-    like them would begin before what they wait for, until they hold all slots."""
-    get_context = CURRENT.get(None)
-    return get_context is not None and get_context().is_crowded

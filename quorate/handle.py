@@ -15,7 +15,7 @@ import msgspec
 from .attempts.endless import unless_endless
 from .attempts.offspring import awaited
 from .connection.blocking import now
-from .context import CURRENT, waiting_for_others
+from .current_job import CURRENT, waiting_for_others
 from .durations import Duration, to_seconds
 from .errors import (
     Conflict,
@@ -32,8 +32,8 @@ from .views import JobView, Why
 
 if TYPE_CHECKING:
     from .client import Client
-    from .durable.names import Name
     from .resources.events import JobEvent
+    from .wire.durable import Name
     from .wire.mailboxes import SentMessage
 else:
     Client = Any  # for who asks what `Handle` is made of

@@ -14,12 +14,12 @@ import msgspec
 from msgspec.structs import replace
 
 from . import payloads
-from .context import comes_first
+from .current_job import comes_first
 from .durations import Duration, to_rfc3339, to_seconds
 from .errors import PayloadInvalid, ValidationError
 from .foreign import to_plain
 from .releases import meant_release
-from .watchers import WATCHERS, trace_here
+from .submission_watchers import WATCHERS, trace_here
 from .wire.many_jobs import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
 from .wire.parsing.releases import ANY, RELEASE, SAME
 

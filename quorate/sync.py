@@ -30,11 +30,11 @@ from .views import JobView, Why
 
 if TYPE_CHECKING:
     from .client import Client
-    from .durable.names import Name
     from .resources.events import JobEvent
     from .resources.pieces import Stream
     from .resources.workflows import Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
+    from .wire.durable import Name
     from .wire.mailboxes import SentMessage
 else:
     _Calls = object

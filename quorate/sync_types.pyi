@@ -2,55 +2,54 @@
 
 import builtins
 import os
-from .durable.names import Name
-from .durations import Duration
-from .errors import HistoryAtRisk
-from .requests import JobRequest, Priority, SubmitOptions
-from .resources.access import AuditEntry
-from .resources.calendars import Day, Days
-from .resources.events import JobEvent
-from .resources.messages import Address, Recipient
-from .resources.schedules import ScheduleSpec
-from .schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger
-from .sync import SyncHandle
-from .transport import Consistency
-from .wire.alerts import AlertView, IncidentView
-from .wire.base import Page
-from .wire.calendars import CalendarSummary, CalendarView
-from .wire.channels import ChannelView, DeliveryView
-from .wire.checkins import CheckinView, Seconds
-from .wire.clock import ClockCorrectionView, ClockView
-from .wire.cluster import MemberView
-from .wire.durable import SavedStep
-from .wire.event_rules import RuleView
-from .wire.events import SentEvent
-from .wire.forecast import ForecastAnswer
-from .wire.hooks import DeduplicateBy, HookView, Secret, Sender
-from .wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
-from .wire.keys import AccessView, KeyView, NewKey, Role
-from .wire.limits import LimitView
-from .wire.locks import LockView
-from .wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
-from .wire.many_jobs import ItemResult
-from .wire.overload import OverloadView
-from .wire.parsing.job_fields import TaskOptions
-from .wire.questions import QuestionView
-from .wire.queues import PurgedQueue, QueueView
-from .wire.report import By, Order, ReportAnswer, ReportRow, Span
-from .wire.scaling import PoolView, ReleasedView
-from .wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
-from .wire.secrets import SecretView
-from .wire.sign_on import SignOn, SignOnView
-from .wire.started import EventName, StartedRequest
-from .wire.tasks import DeclareAnswer, TaskNameView
-from .wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
-from .wire.tenants import Quotas, TenantView
-from .wire.undo import TakeBackAnswer, UndoableView
-from .wire.workers import ReleaseView, WorkerView
-from .wire.workflows import WhenRequest, WorkflowSummary, WorkflowView
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from msgspec import UnsetType
+from quorate.durations import Duration
+from quorate.errors import HistoryAtRisk
+from quorate.requests import JobRequest, Priority, SubmitOptions
+from quorate.resources.access import AuditEntry
+from quorate.resources.calendars import Day, Days
+from quorate.resources.events import JobEvent
+from quorate.resources.messages import Address, Recipient
+from quorate.resources.schedules import ScheduleSpec
+from quorate.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger
+from quorate.sync import SyncHandle
+from quorate.transport import Consistency
+from quorate.wire.alerts import AlertView, IncidentView
+from quorate.wire.base import Page
+from quorate.wire.calendars import CalendarSummary, CalendarView
+from quorate.wire.channels import ChannelView, DeliveryView
+from quorate.wire.checkins import CheckinView, Seconds
+from quorate.wire.clock import ClockCorrectionView, ClockView
+from quorate.wire.cluster import MemberView
+from quorate.wire.durable import Name, SavedStep
+from quorate.wire.event_rules import RuleView
+from quorate.wire.events import SentEvent
+from quorate.wire.forecast import ForecastAnswer
+from quorate.wire.hooks import DeduplicateBy, HookView, Secret, Sender
+from quorate.wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
+from quorate.wire.keys import AccessView, KeyView, NewKey, Role
+from quorate.wire.limits import LimitView
+from quorate.wire.locks import LockView
+from quorate.wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
+from quorate.wire.many_jobs import ItemResult
+from quorate.wire.overload import OverloadView
+from quorate.wire.parsing.job_fields import TaskOptions
+from quorate.wire.questions import QuestionView
+from quorate.wire.queues import PurgedQueue, QueueView
+from quorate.wire.report import By, Order, ReportAnswer, ReportRow, Span
+from quorate.wire.scaling import PoolView, ReleasedView
+from quorate.wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
+from quorate.wire.secrets import SecretView
+from quorate.wire.sign_on import SignOn, SignOnView
+from quorate.wire.started import EventName, StartedRequest
+from quorate.wire.tasks import DeclareAnswer, TaskNameView
+from quorate.wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
+from quorate.wire.tenants import Quotas, TenantView
+from quorate.wire.undo import TakeBackAnswer, UndoableView
+from quorate.wire.workers import ReleaseView, WorkerView
+from quorate.wire.workflows import WhenRequest, WorkflowSummary, WorkflowView
 from typing import Any, Literal, Unpack
 
 class SyncAccess:

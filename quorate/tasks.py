@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 import msgspec
 from msgspec import UNSET
 
-from . import outbox as outboxes
 from . import payloads
 from .application.annotations import header_of
 from .application.awaited import must_be_awaited
 from .application.binding import Bind
 from .application.keyed import COMPUTED, computed, is_computed
 from .application.kinds import Kind
+from .application.outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .application.signatures import Signature, read_batch_signature, read_signature
 from .application.undoing import Undoable
 from .durable.plain import called_directly
@@ -197,7 +197,7 @@ class Task(Undoable, Generic[R]):
 
     async def _submitted(self, request: JobRequest, outbox: Any) -> Handle[R]:
         if outbox is not None:
-            return (await outboxes.submit((request,), outbox))[0]
+            return (await submit_to_outbox((request,), outbox))[0]
         handle = await self.app.client.submit_request(request)
         return handle.reading(self._convert())
 
@@ -213,7 +213,7 @@ class Task(Undoable, Generic[R]):
 
     def _submitted_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
         if outbox is not None:
-            return outboxes.submit_sync((request,), outbox)[0]
+            return submit_to_outbox_sync((request,), outbox)[0]
         client, thread = self.app.sync_parts()
         handle = thread.call(client.submit_request(request))
         handle.convert = self._convert()
@@ -225,7 +225,7 @@ class Task(Undoable, Generic[R]):
         """One job for each in one round trip, as `submit(payload)` would make it."""
         requests, outbox = self._many(payload_list, options)
         if outbox is not None:
-            return await outboxes.submit(requests, outbox)
+            return await submit_to_outbox(requests, outbox)
         return await self._submitted_many(self.app.client, requests)
 
     def submit_many_sync(
@@ -234,7 +234,7 @@ class Task(Undoable, Generic[R]):
         """`submit_many` for code without an event loop."""
         requests, outbox = self._many(payload_list, options)
         if outbox is not None:
-            return outboxes.submit_sync(requests, outbox)
+            return submit_to_outbox_sync(requests, outbox)
         client, thread = self.app.sync_parts()
         handles = thread.call(self._submitted_many(client, requests))
         return [SyncHandle(handle, thread) for handle in handles]

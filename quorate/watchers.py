@@ -6,36 +6,27 @@
 from __future__ import annotations
 
 import inspect
-import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal
 
 from .context import Context, current
 from .errors import NonRetryable, RetryLater
+from .submission_watchers import WATCHERS as WATCHERS  # noqa: PLC0414
+from .submission_watchers import SubmissionWatcher, harmless, within_all
 
 if TYPE_CHECKING:
-    from .requests import JobRequest
     from .tasks import Task
 
-logger = logging.getLogger("quorate.worker")
 
 # What became of an attempt. `stopped`: somebody asked for it, or another worker has the job.
 Outcome = Literal["completed", "failed", "retried", "postponed", "stopped"]
 SEEN = "_quorate_seen"  # set on an exception that left the function, which was watched
 
 
-class Watcher:
+class Watcher(SubmissionWatcher):
     """Each method does nothing by itself. What one raises is logged, and hurts no job."""
-
-    def traceparent(self) -> str:
-        """The span in which this code runs, as W3C Trace Context; "" if there is none."""
-        return ""
-
-    def submitting(self, requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-        """Around a submission; `traceparent` is asked within."""
-        return nullcontext()
 
     def running(self, context: Context, task: Task[Any]) -> AbstractContextManager[Any]:
         """Around the function of a task, in its thread or process; it sees what is raised."""
@@ -48,30 +39,11 @@ class Watcher:
         """An attempt at this worker, of whatever kind, has ended."""
 
 
-WATCHERS: list[Watcher] = []
-
-
 def watch(watcher: Watcher, *, is_first: bool = False) -> None:
     """From now on, for this process; in place of an earlier one of its kind. The first one that
     knows a trace hands it to jobs."""
     others = [each for each in WATCHERS if type(each) is not type(watcher)]
     WATCHERS[:] = [watcher, *others] if is_first else [*others, watcher]
-
-
-def trace_here() -> str:
-    """What the first of them says that knows it."""
-    for watcher in WATCHERS:
-        with _harmless():
-            if found := watcher.traceparent():
-                return found
-    return ""
-
-
-def submitting(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-    """Around a submission."""
-    if not WATCHERS:
-        return nullcontext()
-    return _all(lambda watcher: watcher.submitting(requests))
 
 
 def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]:
@@ -100,48 +72,12 @@ def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]
 def _running(task: Task[Any]) -> Iterator[None]:
     context = current()
     try:
-        with _all(lambda watcher: watcher.running(context, task)):
+        with within_all(lambda watcher: watcher.running(context, task)):
             yield
     except BaseException as error:
         with suppress(Exception):  # a class of the user's may refuse new attributes
             setattr(error, SEEN, True)
         raise
-
-
-@contextmanager
-def _all(enter: Callable[[Watcher], AbstractContextManager[Any]]) -> Iterator[None]:
-    """Within all of them, of which none can keep the work from being done."""
-    with ExitStack() as stack:
-        for watcher in WATCHERS:
-            with _harmless():
-                stack.push(_Guarded(enter(watcher)).leave)
-        yield
-
-
-class _Guarded:
-    """A context manager that neither swallows what is raised within, nor raises anything else."""
-
-    def __init__(self, manager: AbstractContextManager[Any]) -> None:
-        self._manager = manager
-        manager.__enter__()
-
-    def leave(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: Any
-    ) -> bool:
-        try:
-            self._manager.__exit__(kind, error, trace)
-        except BaseException as raised:
-            if raised is not error:
-                logger.warning("what watches jobs has failed", exc_info=True)
-        return False
-
-
-@contextmanager
-def _harmless() -> Iterator[None]:
-    try:
-        yield
-    except Exception:
-        logger.warning("what watches jobs has failed", exc_info=True)
 
 
 def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:
@@ -170,12 +106,12 @@ def tell_failed(
         return
     outcome = _failure(context, is_final=is_final)
     for watcher in WATCHERS:
-        with _harmless():
+        with harmless():
             watcher.failed(context, error_type, message, outcome)
 
 
 def tell_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:
     """An attempt at this worker has ended."""
     for watcher in WATCHERS:
-        with _harmless():
+        with harmless():
             watcher.ended(name, queue, seconds, outcome)

@@ -6,10 +6,11 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
+from .. import extend
 from ..errors import TaskDefinitionError
 
 if TYPE_CHECKING:
-    import msgspec
+    pass
 
 Kind = Literal["async", "thread", "process", "container", "kubernetes", "ray", "dask"]
 ELSEWHERE = ("container", "kubernetes", "ray", "dask")  # the function runs there, by another engine
@@ -43,24 +44,6 @@ def _check_place(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
     if ours := [each for each in OURS if each in runs_in]:
         raise TaskDefinitionError(f"{name}: runs_in cannot have {ours[0]}, which the function is")
     try:
-        msgspec.convert({"command": ["python"], **runs_in}, _payload_of(kind))
+        msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
     except msgspec.ValidationError as error:
         raise TaskDefinitionError(f'{name}: runs_in of kind="{kind}": {error}') from None
-
-
-def _payload_of(kind: str) -> type[msgspec.Struct]:
-    if kind == "container":
-        from ..delegation.containers.spec import ContainerPayload
-
-        return ContainerPayload
-    if kind == "kubernetes":
-        from ..delegation.kubernetes.spec import KubernetesPayload
-
-        return KubernetesPayload
-    if kind == "dask":
-        from ..delegation.dask.spec import DaskPayload
-
-        return DaskPayload
-    from ..delegation.ray.spec import RayPayload
-
-    return RayPayload

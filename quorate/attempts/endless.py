@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from .. import payloads
 from ..connection.blocking import on_loop
 from ..connection.paths import path_of
-from ..context import CURRENT, Context
+from ..current_job import CURRENT, RunningJob
 from ..durations import Duration
 from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
 from ..transport import Transport
@@ -29,7 +29,7 @@ LOCK_OWNERS: ContextVar[tuple[str, ...]] = ContextVar("quorate_lock_owners", def
 _told_ends: set[asyncio.Task[None]] = set()  # the loop keeps no task alive
 
 
-async def _tell(transport: Transport, context: Context, body: WaitsRequest) -> None:
+async def _tell(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
     try:
         await transport.request(
             "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode(body)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ..batching import is_new, submit_all
 from ..connection.blocking import RUNNER
-from ..context import CURRENT, Context
+from ..current_job import CURRENT, RunningJob
 from ..errors import ClientClosed, QuorateError
 from ..requests import JobRequest
 from ..transport import Transport
@@ -59,7 +59,7 @@ class Offspring:
             await self._end(ids)
 
 
-def _job() -> Context | None:
+def _job() -> RunningJob | None:
     get_context = CURRENT.get(None)
     return None if get_context is None else get_context()
 

@@ -10,6 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
+from .. import extend
 from ..texts import print_any_text
 from .options import (
     LateParser,
@@ -62,7 +63,21 @@ class Simple(NamedTuple):
         simple.add(verbs_of(parser), name, self.columns.split())
 
 
-COMMANDS: dict[str, Command | Noun | Simple] = {
+class Extension(NamedTuple):
+    """A command that an extension implements."""
+
+    entry: extend.CommandEntry
+
+    @property
+    def help(self) -> str:
+        return self.entry.help
+
+    def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
+        add = extend.load_added(self.entry.target)
+        add(verbs_of(parser) if self.entry.has_verbs else parser)
+
+
+COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "dev": Command("a local cluster with workers, for trying things out", "processes.dev"),
     "node": Command("run one node of a cluster until a signal ends it", "processes.node"),
     "worker": Command("run jobs until a signal or a drain ends it", "processes.worker"),
@@ -82,7 +97,7 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "locks": Noun("names that one owner at a time may have", "locks"),
     "limits": Noun("how many jobs run or start for each customer, API ...", "limits"),
     "dlq": Noun("jobs that failed for good", "jobs.dlq"),
-    "outbox": Noun("jobs that commit with the data of a database", "outbox"),
+    "outbox": Extension(extend.BUNDLED_COMMANDS["outbox"]),
     "undo": Command("take back what a command has done to many", "undo"),
     "report": Command("success, durations and worker time, by task or queue", "cluster.report"),
     "forecast": Command("when queues are empty, and what ends in time", "cluster.forecast"),
@@ -95,13 +110,13 @@ COMMANDS: dict[str, Command | Noun | Simple] = {
     "bisect": Command("when a trouble began, and who changed what before", "past", "add_bisect"),
     "incident": Noun("a trouble of the past as a file that is a test", "past", "add_incident"),
     "rehearse": Command("does this release go on as the cluster's does?", "rehearsal"),
-    "drill": Noun("rehearse a failure on the running cluster, with a verdict", "drill"),
+    "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
     "access": Noun("who may do what: keys, their roles, their end", "access.verbs"),
     "secrets": Noun("passwords and API keys that only workers can read", "access.secrets"),
     "alerts": Noun("tell people when jobs fail, wait, or stay away", "alerts"),
     "channels": Noun("ways to tell people of alerts", "alerts", "add_channels"),
     "audit": Noun("who changed what, where keys are asked for", "access.audit"),
-    "mcp": Command("serve the cluster to an AI assistant (Model Context Protocol)", "mcp"),
+    "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
     "templates": Noun("jobs, schedules, workflows that are defined once", "templates.verbs"),
     "tls": Noun("certificates with which nodes prove who they are", "access.tls"),
 }
@@ -117,7 +132,10 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="store_true", help="print the version and exit")
     common_options(parser)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", dest="command")
-    for name, row in COMMANDS.items():
+    rows = dict(COMMANDS)
+    for name, entry in extend.added_commands().items():
+        rows.setdefault(name, Extension(entry))
+    for name, row in rows.items():
         has_help = name != "node"  # which asks the server for it
         added = commands.add_parser(name, help=row.help, description=row.help, add_help=has_help)
         added.declare = partial(row.declare, name)
@@ -148,12 +166,12 @@ def run(argv: Sequence[str] | None = None) -> int:
     """The exit code. A KeyboardInterrupt is the caller's."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     print_any_text()  # what a command has done is done, whatever stdout can show of it
-    parser = build_parser()
     own, rest = _split(arguments)
     try:
         _require_text(arguments)
+        parser = build_parser()
         args = parser.parse_args(own)
-    except UsageError as error:
+    except (UsageError, extend.ExtensionError) as error:
         return _complain(error, 2)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 2

@@ -8,7 +8,7 @@ import re
 from functools import cache
 from typing import Any, ClassVar
 
-from ..schedule_files.documents import NEEDS
+NEEDS = "reading YAML needs an extra package: pip install 'quorate[yaml]'"
 
 _PLAIN = (
     ("null", r"~|null|Null|NULL|", ["~", "n", "N", ""]),
@@ -24,7 +24,7 @@ def read_yaml(text: str) -> Any:
     try:
         import yaml
     except ImportError:
-        raise ValueError(NEEDS.partition(", or")[0]) from None
+        raise ValueError(NEEDS) from None
     try:
         found = [each for each in yaml.load_all(text, _loader()) if each is not None]
     except yaml.YAMLError as error:

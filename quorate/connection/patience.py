@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from ..context import CURRENT
+from ..current_job import CURRENT
 
 RETRY_SECONDS = 30.0
 WEB_SECONDS = 2.0

@@ -1,26 +1,8 @@
-"""The external engines that a worker is configured to use."""
+"""Checks that a worker can use the external engines for which it is configured."""
 
 from __future__ import annotations
 
-import msgspec
-
-from .containers.spec import ContainerRules
-
-
-class Engines(msgspec.Struct, frozen=True):
-    """`kubernetes` is the namespace for Jobs. `ray` is the address of Ray's dashboard, such as
-    http://head:8265. `dask` is the address of a scheduler, such as tcp://scheduler:8786. A worker
-    offers only the tasks whose field is set."""
-
-    kubernetes: str = ""
-    ray: str = ""
-    dask: str = ""
-
-
-def reached(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
-    """Whether each engine is configured."""
-    named = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
-    return {"container": bool(containers.images), **named}
+from ..executors.engine_settings import ContainerRules, Engines
 
 
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:

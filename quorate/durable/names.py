@@ -10,8 +10,7 @@ import msgspec
 
 from ..errors import NonRetryable
 from ..wire.durable import NAME_BYTES_MAX, name_text
-
-Name = str | int | tuple["Name", ...]
+from ..wire.durable import Name as Name  # noqa: PLC0414
 
 _PARTS: ContextVar[tuple[Name, ...]] = ContextVar("quorate_parts", default=())
 

@@ -11,6 +11,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from .. import extend
 from ..application.kinds import Kind
 from ..tasks import Task
 from .async_function import AsyncFunction
@@ -33,20 +34,21 @@ def _late(module: str, name: str) -> Callable[..., Any]:
     return make
 
 
-_ENGINES = {
-    "container": _late("container", "ContainerJob"),
-    "kubernetes": _late("kubernetes", "KubernetesJob"),
-    "ray": _late("ray", "RayJob"),
-    "dask": _late("dask", "DaskJob"),
-}
+def _hook(name: str) -> Callable[..., Any]:
+    """Like `_late`, for an executor of the engines extension."""
+
+    def make(*args: Any, **options: Any) -> Any:
+        return extend.hook(name)(*args, **options)
+
+    return make
+
+
+_ENGINES = {name: _hook(f"{name}.executor") for name in ("container", "kubernetes", "ray", "dask")}
 KINDS: dict[str, Callable[[Task[Any], Tools], Executor]] = {
     "async": AsyncFunction,
     "thread": ThreadFunction,
     "process": _late("process_function", "ProcessFunction"),
-    **{
-        name: partial(_late("delegated_function", "DelegatedFunction"), job=job)
-        for name, job in _ENGINES.items()
-    },
+    **{name: partial(_hook("engines.function"), job=job) for name, job in _ENGINES.items()},
 }
 BUILT_IN: dict[str, Callable[[Tools], Executor]] = {
     "simulate": Simulate,
@@ -66,12 +68,24 @@ def executors_for(
     """An executor for every name a worker answers to; a task may replace a built-in. `plain`: how
     functions run that do not say it themselves; `without`: built-in tasks that are left out."""
     table = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
-    for task in tasks:
+    added = [task for task in added_tasks() if task.name not in without]
+    for task in (*added, *tasks):
         if not tools.reaches(task.kind):
             logger.info("%s is left to workers that reach its engine (%s)", task.name, task.kind)
             continue
         table[task.name] = executor_of(task, tools, plain)
     return table
+
+
+def added_tasks() -> list[Task[Any]]:
+    """Returns the built-in tasks of third-party extensions."""
+    added = extend.added_tasks()
+    for task in added:
+        if not isinstance(task, Task):
+            raise extend.ExtensionError(
+                f"An extension adds {task!r}, which is not a task. Decorate it with @app.task()."
+            )
+    return added
 
 
 def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Executor:
@@ -83,4 +97,13 @@ def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Execut
     return executor
 
 
-__all__ = ["BUILT_IN", "KINDS", "Executor", "JobLimits", "Tools", "executor_of", "executors_for"]
+__all__ = [
+    "BUILT_IN",
+    "KINDS",
+    "Executor",
+    "JobLimits",
+    "Tools",
+    "added_tasks",
+    "executor_of",
+    "executors_for",
+]

@@ -14,17 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from .. import extend
 from ..context import Context, GetContext
-from ..delegation.base import wait_removed
-from ..delegation.containers.spec import ContainerRules
-from ..delegation.places import Engines, reached
 from ..errors import PayloadInvalid
 from ..tasks import INTERRUPTIONS
+from .engine_settings import ContainerRules, Engines, reached
 from .job_threads import JobThreads
 from .process_pool import ProcessPool, Recycling
 
 if TYPE_CHECKING:
-    from ..delegation.containers.api import EngineApi
     from ..wire.outgoing import AddressRules, Outgoing
     from .fork_server import ForkServer
 
@@ -91,7 +89,7 @@ class Tools:
         self.containers = ContainerRules()  # that jobs may start
         self.engines = Engines()  # beside that one
         self.on_closing: list[Callable[[], Awaitable[None]]] = []
-        self._container_engine: EngineApi | None = None
+        self._container_engine: Any = None
         self._processes: ProcessPool | None = None
         self._closed: asyncio.Event | None = None
 
@@ -157,12 +155,10 @@ class Tools:
         """Whether functions of this kind can run from here."""
         return reached(self.containers, self.engines).get(kind, True)
 
-    def container_engine(self) -> EngineApi:
+    def container_engine(self) -> Any:
         """Docker or Podman, for all that run containers."""
         if self._container_engine is None:
-            from ..delegation.containers.api import EngineApi
-
-            self._container_engine = EngineApi()
+            self._container_engine = extend.hook("container.api")()
         return self._container_engine
 
     async def close(self) -> None:
@@ -174,7 +170,8 @@ class Tools:
             self._threads.close()
         if self._outgoing is not None:
             await self._outgoing.close()
-        await wait_removed()
+        if extend.is_loaded("engines.wait_removed"):
+            await extend.hook("engines.wait_removed")()
         if self._container_engine is not None:
             await self._container_engine.close()
         for close in self.on_closing:

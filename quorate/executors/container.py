@@ -15,7 +15,7 @@ import msgspec
 from ..context import GetContext
 from ..delegation.base import patiently
 from ..delegation.containers.engine import ContainerEngine, names_of_all, remove
-from ..delegation.containers.spec import ContainerPayload
+from ..delegation.containers.spec import ContainerPayload, check_allowed
 from .base import Tools, read_payload
 from .delegated import Delegated
 
@@ -35,7 +35,7 @@ class ContainerJob(Delegated):
         """Output: what the program has called its result, else as that of `command`."""
         asked: ContainerPayload = read_payload(payload, _decoder, "container")
         rules, api = self._tools.containers, self._tools.container_engine()
-        rules.check(asked)
+        check_allowed(rules, asked)
         context = get_context()
 
         def tell(text: str) -> None:

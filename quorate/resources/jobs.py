@@ -9,7 +9,6 @@ import msgspec
 
 from .. import payloads
 from ..connection.repeated import or_done
-from ..durable.names import Name
 from ..errors import Conflict, OutcomeUnknown
 from ..pages import walk
 from ..releases import known_release
@@ -18,7 +17,7 @@ from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
 from ..views import read
 from ..wire.base import Page
 from ..wire.dead_letters import DeadAnswer, PurgeRequest
-from ..wire.durable import SavedStep, name_text
+from ..wire.durable import Name, SavedStep, name_text
 from ..wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
 from ..wire.many_jobs import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from .base import Resource, seconds_for

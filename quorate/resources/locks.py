@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from ..attempts.endless import LOCK_OWNERS, unless_endless
-from ..context import CURRENT
+from ..current_job import CURRENT
 from ..durations import Duration, to_seconds
 from ..errors import Conflict, LockLost, QuorateError
 from ..wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar, overload
 
 import msgspec
 from msgspec import Raw
@@ -11,7 +11,7 @@ from msgspec import Raw
 from .. import payloads
 from ..connection import blocking
 from ..connection.paths import path_of
-from ..context import waiting_for_others
+from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
 from ..errors import (
     MailboxClosed,
@@ -32,7 +32,6 @@ from .base import Resource
 
 if TYPE_CHECKING:
     from ..client import Client
-    from ..tasks import Task
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -42,11 +41,18 @@ CLOSED_SECONDS = 30.0
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.02, 1.0
 
 
+class HasName(Protocol):
+    """A `Task`, of which only the name is used."""
+
+    @property
+    def name(self) -> str: ...
+
+
 class ByKey(NamedTuple):
     """The live job of a task that was submitted with this `key`. `queue` is needed only if jobs in
     several queues have the key."""
 
-    task: Task[Any] | str
+    task: HasName | str
     key: str
     queue: str | None = None
 

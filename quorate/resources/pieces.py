@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 
-from ..context import waiting_for_others
+from ..current_job import waiting_for_others
 from ..views import JobView
 from .events import Seen, told_of
 
 if TYPE_CHECKING:
-    from ..durable.names import Name
     from ..handle import Handle
     from ..transport import Transport
+    from ..wire.durable import Name
 
 R = TypeVar("R")
 

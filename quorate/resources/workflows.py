@@ -14,7 +14,7 @@ from ..attempts.offspring import BAD, awaited, claim, is_repeated
 from ..batching import is_about_trace
 from ..connection import blocking
 from ..connection.repeated import or_done
-from ..context import comes_first, current, waiting_for_others
+from ..current_job import CURRENT, comes_first, waiting_for_others
 from ..durations import Duration, to_seconds
 from ..errors import (
     Conflict,
@@ -28,9 +28,9 @@ from ..large_outputs import LargeOutputs
 from ..large_payloads import LargePayloads
 from ..pages import walk
 from ..requests import FIRST, JobRequest
+from ..submission_watchers import submitting, trace_here
 from ..transport import Consistency, Response, Transport
 from ..views import read
-from ..watchers import submitting, trace_here
 from ..wire.base import Page
 from ..wire.workflows import (
     OVER,
@@ -120,7 +120,8 @@ class Workflows(Resource[WorkflowView]):
             try:
                 return await self.retry(view.id)
             except NotFound:
-                anew = replace(body, key=f"{body.key} {current().attempt}")
+                get_job = CURRENT.get()
+                anew = replace(body, key=f"{body.key} {get_job().attempt}")
                 return await self._ask(WorkflowView, "POST", "/v1/workflows", anew)
         return view
 

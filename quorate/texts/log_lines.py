@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from .. import extend
 from . import safe_parts
 from .hidden_records import hide_in_json
 
@@ -46,9 +47,7 @@ def configure(level: int | str, *, is_json: bool) -> None:
     lines = logging.StreamHandler(sys.stderr)
     lines.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
     if is_json:
-        from ..integrations.logging import JobFields
-
-        lines.addFilter(JobFields(outside=None))
+        lines.addFilter(extend.hook("logging.job_fields")(outside=None))
     logging.basicConfig(level=level, handlers=[lines])
 
 

@@ -98,6 +98,9 @@ class CallRequest(Request):
     inherit: list[Literal["metadata", "keys"]] | None = None
 
 
+Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
+
+
 def name_text(name: Any) -> str:
     """The name of a step for people: mail / ann@example.org."""
     return " / ".join(map(str, name)) if isinstance(name, (list, tuple)) else str(name)

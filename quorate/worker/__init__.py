@@ -22,23 +22,30 @@ from ..attempts.job_logging import keep_prints, keep_records
 from ..client import Client
 from ..connection.credentials import Credentials
 from ..connection.patience import RETRY_SECONDS
-from ..delegation.containers.spec import ContainerRules
-from ..delegation.places import Engines, require_engines
 from ..durations import Duration, to_seconds
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
+from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import Recycling
 from ..large_outputs import LargeOutputs
 from ..transport import node_list
 from ..wire.outgoing.addresses import AddressRules
 from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
-from .bound import application_of, beside, left_out, queues_of, require_sense, tell_tasks
+from .bound import (
+    application_of,
+    beside,
+    end_leftovers,
+    left_out,
+    queues_of,
+    require_engines,
+    require_sense,
+    tell_tasks,
+)
 from .costs import CostReporter
 from .descriptors import Descriptors
 from .failed import ResultsUndelivered, WorkerAborted
-from .leftovers import end_leftovers
 from .link import Identity, Link, LinkParts
 from .output_store import OutputStore, require_store
 from .poll import PollLink

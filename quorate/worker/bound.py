@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from ..delegation.containers.spec import ContainerRules
-from ..delegation.places import Engines, reached
-from ..executors import BUILT_IN
+from .. import extend
+from ..connection.credentials import Credentials
+from ..executors import BUILT_IN, Executor, added_tasks
+from ..executors.engine_settings import ContainerRules, Engines, reached
 
 if TYPE_CHECKING:
     from ..app import Scheduler
@@ -55,7 +56,7 @@ def application_of(value: object) -> Scheduler | None:
 
 def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
     """Built-in tasks that a worker does not run. Raises ValueError for a name that there is not."""
-    if unknown := set(without) - set(BUILT_IN):
+    if unknown := set(without) - {*BUILT_IN, *(task.name for task in added_tasks())}:
         raise ValueError(f"no built-in task is named {', '.join(sorted(unknown))}")
     there = reached(containers, engines)
     return [*without, *(name for name, is_there in there.items() if not is_there)]
@@ -154,3 +155,17 @@ def unconfined(worker: Worker) -> list[str]:
         for task in tasks
         if (plain if task.is_plain else task.kind) in ("async", "thread")
     )
+
+
+async def require_engines(containers: ContainerRules, engines: Engines) -> None:
+    """Raises QuorateError if an engine is configured and cannot be used."""
+    if any(reached(containers, engines).values()):
+        await extend.hook("engines.require")(containers, engines)
+
+
+async def end_leftovers(
+    executors: Collection[Executor], nodes: list[str], credentials: Credentials
+) -> None:
+    """While the worker runs, removes work at external engines that no job waits for any more."""
+    if any(getattr(each, "looks_after", False) for each in executors):
+        await extend.hook("engines.end_leftovers")(executors, nodes, credentials)

@@ -12,13 +12,18 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-PACKAGE = Path(__file__).parents[2] / "quorate"
-TARGET = PACKAGE / "sync_types.pyi"
-CALLS = PACKAGE / "durable" / "calls.py"
+ROOT = Path(__file__).parents[2]
+TARGET = ROOT / "quorate/sync_types.pyi"
+CALLS = ROOT / "quorate/durable/calls.py"
 PLAIN_CALLS = CALLS.with_name("plain_calls.pyi")
 BUILT_IN = {"str", "int", "float", "bool", "bytes", "dict", "list", "tuple", "type", "object"}
 REPLACED = {"AsyncIterator": "Iterator", "Handle": "SyncHandle", "Run": "SyncRun"}
-HOMES = {"Iterator": "collections.abc", "SyncHandle": ".sync", "SyncRun": ".sync", "builtins": ""}
+HOMES = {
+    "Iterator": "collections.abc",
+    "SyncHandle": "quorate.sync",
+    "SyncRun": "quorate.sync",
+    "builtins": "",
+}
 METHODS = {"list", "set"}
 NO_BASES = {"Generic", "Protocol"}
 HEAD = '''"""`Client` with blocking methods. Made by tests/quorate/make_sync_types.py."""
@@ -42,11 +47,11 @@ class Source:
 
     def __init__(self, module: str) -> None:
         self.module = module
-        path = PACKAGE / f"{module.replace('.', '/')}.py"
+        path = ROOT / f"{module.replace('.', '/')}.py"
         tree = ast.parse(path.read_text(encoding="utf-8"))
         self.classes = {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
         self.home: dict[str, str] = {
-            target.id: f".{module}"
+            target.id: module
             for node in tree.body
             if isinstance(node, ast.Assign)
             for target in node.targets
@@ -60,14 +65,14 @@ class Source:
                 self.home |= {alias.name: "" for alias in node.names}
 
     def from_package(self, level: int, module: str) -> str:
-        """A relative import of this module, as one file of the package itself would write it."""
+        """Returns the absolute name of a module that this module imports."""
         if not level:
             return module
         above = self.module.split(".")[:-level]
-        return "." + ".".join([*above, module] if module else above)
+        return ".".join([*above, module] if module else above)
 
     def place(self, name: str) -> str:
-        return self.home.get(name, f".{self.module}")
+        return self.home.get(name, self.module)
 
     def value(self, name: str, node: ast.ClassDef) -> str | None:
         """What a class says of itself, by itself or as one of several."""
@@ -82,7 +87,7 @@ class Source:
 
 def source_of(name: str, seen: Source) -> tuple[Source, ast.ClassDef]:
     """The class that a module knows by this name."""
-    home = seen.place(name).removeprefix(".")
+    home = seen.place(name)
     source = seen if home == seen.module else Source(home)
     return source, source.classes[name]
 
@@ -182,7 +187,7 @@ def resources(client: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 def text() -> str:
     """The whole file."""
-    client = Source("client")
+    client = Source("quorate.client")
     needed: dict[str, set[str]] = {"typing": {"Any"}}
     classes: list[str] = []
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from ..options import option
 
 if TYPE_CHECKING:
-    from ...delegation.containers.spec import ContainerRules
+    from ...executors.engine_settings import ContainerRules
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -30,7 +30,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def rules_of(args: argparse.Namespace) -> ContainerRules:
     """What they say."""
-    from ...delegation.containers.spec import ContainerRules
+    from ...executors.engine_settings import ContainerRules
 
     return ContainerRules(
         _names(args.containers), _names(args.container_volumes), args.container_network or ""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from ..options import option
 
 if TYPE_CHECKING:
-    from ...delegation.places import Engines
+    from ...executors.engine_settings import Engines
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -37,6 +37,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def engines_of(args: argparse.Namespace) -> Engines:
     """What they say."""
-    from ...delegation.places import Engines
+    from ...executors.engine_settings import Engines
 
     return Engines(args.kubernetes or "", args.ray or "", args.dask or "")

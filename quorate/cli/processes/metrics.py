@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
+from ... import extend
 from ..options import UsageError, option
 
 if TYPE_CHECKING:
@@ -26,9 +27,8 @@ def serve(address: str | None, worker: Worker) -> None:
     """From now on, if an address is given."""
     if not address:
         return
-    from ...integrations import prometheus
-
+    serve_metrics = extend.hook("metrics.serve")
     try:
-        prometheus.serve(address, worker)
+        serve_metrics(address, worker)
     except (ValueError, OSError) as error:
         raise UsageError(f"--metrics {address}: {error}") from None

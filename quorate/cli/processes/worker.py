@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from ... import extend
 from ...texts.log_lines import configure
 from ...wire.parsing.variables import bare
 from ..options import (
@@ -317,10 +318,9 @@ async def _relays(
     """Beside the worker."""
     async with AsyncExitStack() as relays:
         for database in databases or ():
-            from ...outbox import Relay
-
+            make_relay = extend.hook("outbox.relay")
             try:
-                await relays.enter_async_context(Relay(database, app, nodes=nodes))
+                await relays.enter_async_context(make_relay(database, app, nodes=nodes))
             except ValueError as error:
                 raise UsageError(f"--outbox: {error}") from None
         yield

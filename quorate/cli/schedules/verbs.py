@@ -8,13 +8,14 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ... import extend
 from ...connection.paths import path_of
 from ..answers import Shown, ask, done, item, rows
 from ..options import Commands, leaf, moment, option, with_client
 from ..output import print_done, print_item, wants_json
 from ..pages import all_of
 from ..undo import way_back
-from . import define, flags, forecast, import_command
+from . import define, flags, forecast
 
 if TYPE_CHECKING:
     from ...client import Client
@@ -55,7 +56,7 @@ def add(verbs: Commands) -> None:
     pruning.add_argument("app", help="module:name of the Scheduler that declared them")
     define.add(verbs)
     forecast.add(verbs)
-    import_command.add(verbs)
+    extend.hook("schedules.import")(verbs)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:

@@ -12,12 +12,13 @@ from typing import Any
 import msgspec
 from aiohttp import ClientResponse
 
+from ...executors.engine_settings import ContainerRules
 from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
 from ..http_api import Reply, reply_of, retrying_server_errors
 from .api import ANSWER_SECONDS, EngineApi
 from .logins import LoginError, login_headers
 from .logs import LogReader
-from .spec import ContainerPayload, ContainerRules, creation_of, tagged
+from .spec import ContainerPayload, creation_of, tagged
 
 logger = logging.getLogger("quorate.worker")
 

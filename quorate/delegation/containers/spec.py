@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from ...errors import NonRetryable
+from ...executors.engine_settings import ContainerRules
 from ...wire.parsing.sizes import parse_size
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
@@ -98,34 +99,23 @@ def tagged(image: str) -> tuple[str, str]:
     return folder + slash + last, tag if colon else "latest"
 
 
-class ContainerRules(msgspec.Struct, frozen=True):
-    """What a worker allows.
-
-    `images` has patterns such as `python:*` or `registry.example.org/*`; without any, no image is
-    allowed. `volumes` has host paths and volume names, such as `/data` or `/data:ro`. Allowing a
-    directory does not allow paths inside it, because a symbolic link could lead anywhere."""
-
-    images: tuple[str, ...] = ()
-    volumes: tuple[str, ...] = ()
-    network: str = ""
-
-    def check(self, asked: ContainerOptions) -> None:
-        """Raises NotAllowed."""
-        name, tag = tagged(asked.image)
-        images = (asked.image, name, f"{name}:{tag}")
-        if not any(fnmatchcase(each, pattern) for each in images for pattern in self.images):
+def check_allowed(rules: ContainerRules, asked: ContainerOptions) -> None:
+    """Raises NotAllowed if the rules do not allow the image or one of the volumes."""
+    name, tag = tagged(asked.image)
+    images = (asked.image, name, f"{name}:{tag}")
+    if not any(fnmatchcase(each, pattern) for each in images for pattern in rules.images):
+        raise NotAllowed(
+            f"This worker does not allow the image {asked.image}. Its flag --containers allows "
+            f"{', '.join(rules.images)}."
+        )
+    for volume in asked.volumes:
+        source, _, modes = split_volume(volume)
+        is_read_only = f"{source}:ro" in rules.volumes and "ro" in modes
+        if source not in rules.volumes and not is_read_only:
             raise NotAllowed(
-                f"This worker does not allow the image {asked.image}. Its flag --containers allows "
-                f"{', '.join(self.images)}."
+                f"This worker does not allow the volume {volume}. Its flag --container-volumes "
+                "allows " + (", ".join(rules.volumes) or "nothing")
             )
-        for volume in asked.volumes:
-            source, _, modes = split_volume(volume)
-            is_read_only = f"{source}:ro" in self.volumes and "ro" in modes
-            if source not in self.volumes and not is_read_only:
-                raise NotAllowed(
-                    f"This worker does not allow the volume {volume}. Its flag --container-volumes "
-                    "allows " + (", ".join(self.volumes) or "nothing")
-                )
 
 
 def creation_of(

@@ -1,0 +1,33 @@
+"""A worker's settings for external engines. The engines extension acts on them."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class ContainerRules(msgspec.Struct, frozen=True):
+    """What a worker allows.
+
+    `images` has patterns such as `python:*` or `registry.example.org/*`; without any, no image is
+    allowed. `volumes` has host paths and volume names, such as `/data` or `/data:ro`. Allowing a
+    directory does not allow paths inside it, because a symbolic link could lead anywhere."""
+
+    images: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+    network: str = ""
+
+
+class Engines(msgspec.Struct, frozen=True):
+    """`kubernetes` is the namespace for Jobs. `ray` is the address of Ray's dashboard, such as
+    http://head:8265. `dask` is the address of a scheduler, such as tcp://scheduler:8786. A worker
+    offers only the tasks whose field is set."""
+
+    kubernetes: str = ""
+    ray: str = ""
+    dask: str = ""
+
+
+def reached(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
+    """Whether each engine is configured."""
+    named = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
+    return {"container": bool(containers.images), **named}

@@ -1,0 +1,155 @@
+"""The interface through which extensions plug into Quorate.
+
+The core never imports an extension. It knows extensions only by *targets*, strings of the form
+`"package.module:attribute"`, and imports a target when it is first needed.
+
+A third-party extension is a module that calls `add_command` or `add_task` when it is imported. The
+`quorate` command and every worker import the modules that `QUORATE_EXTENSIONS` lists:
+
+    # acme/plugin.py, with QUORATE_EXTENSIONS=acme.plugin
+    from quorate import extend
+
+    extend.add_command("hello", "greet somebody", "acme.commands:add_hello")
+    extend.add_task("acme.tasks:ping")
+
+The extensions that come with Quorate are listed in the tables of this module.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from typing import Any, NamedTuple
+
+__all__ = ["ExtensionError", "add_command", "add_task"]
+
+VARIABLE = "QUORATE_EXTENSIONS"
+
+
+class ExtensionError(ValueError):
+    """An extension cannot be registered or loaded."""
+
+
+class CommandEntry(NamedTuple):
+    """A subcommand of `quorate`. If it `has_verbs`, the target gets subparsers, not a parser."""
+
+    help: str
+    target: str
+    has_verbs: bool = False
+
+
+BUNDLED_COMMANDS = {
+    "outbox": CommandEntry(
+        "jobs that commit with the data of a database", "quorate.cli.outbox:add", has_verbs=True
+    ),
+    "drill": CommandEntry(
+        "rehearse a failure on the running cluster, with a verdict",
+        "quorate.cli.drill:add",
+        has_verbs=True,
+    ),
+    "mcp": CommandEntry(
+        "serve the cluster to an AI assistant (Model Context Protocol)", "quorate.cli.mcp:add"
+    ),
+}
+# The options of the core that a bundled extension implements, such as `outbox=` and `kind="ray"`.
+HOOKS = {
+    "outbox.submit": "quorate.outbox:submit",
+    "outbox.submit_sync": "quorate.outbox:submit_sync",
+    "outbox.relay": "quorate.outbox:Relay",
+    "schedules.import": "quorate.cli.schedules.import_command:add",
+    "metrics.serve": "quorate.integrations.prometheus:serve",
+    "logging.job_fields": "quorate.integrations.logging:JobFields",
+    "engines.require": "quorate.delegation.places:require_engines",
+    "engines.function": "quorate.executors.delegated_function:DelegatedFunction",
+    "engines.end_leftovers": "quorate.worker.leftovers:end_leftovers",
+    "engines.wait_removed": "quorate.delegation.base:wait_removed",
+    "container.api": "quorate.delegation.containers.api:EngineApi",
+    "container.executor": "quorate.executors.container:ContainerJob",
+    "container.payload": "quorate.delegation.containers.spec:ContainerPayload",
+    "kubernetes.executor": "quorate.executors.kubernetes:KubernetesJob",
+    "kubernetes.payload": "quorate.delegation.kubernetes.spec:KubernetesPayload",
+    "ray.executor": "quorate.executors.ray:RayJob",
+    "ray.payload": "quorate.delegation.ray.spec:RayPayload",
+    "dask.executor": "quorate.executors.dask:DaskJob",
+    "dask.payload": "quorate.delegation.dask.spec:DaskPayload",
+}
+
+_commands: dict[str, CommandEntry] = {}
+_tasks: list[str] = []
+
+
+def add_command(name: str, help: str, target: str) -> None:
+    """Adds the subcommand `quorate <name>`, unless Quorate has a command of that name.
+
+    `target` names a function that takes an `argparse.ArgumentParser`. The function declares the
+    options and calls `parser.set_defaults(run=...)` with a function that takes the parsed
+    arguments and returns the exit code."""
+    entry = CommandEntry(help, _checked(target))
+    if _commands.setdefault(name, entry) != entry:
+        raise ExtensionError(f"Two extensions add the command {name!r}. Rename one of them.")
+
+
+def add_task(target: str) -> None:
+    """Adds a built-in task to every worker that starts in this process from now on.
+
+    `target` names a function that is decorated with `@app.task()`. A task of the same name in the
+    worker's own application replaces it."""
+    if _checked(target) not in _tasks:
+        _tasks.append(target)
+
+
+def added_commands() -> dict[str, CommandEntry]:
+    """Returns the commands of third-party extensions, by name."""
+    _import_extensions()
+    return dict(_commands)
+
+
+def added_tasks() -> list[Any]:
+    """Returns the tasks of third-party extensions."""
+    _import_extensions()
+    return [load_added(target) for target in _tasks]
+
+
+def hook(name: str) -> Any:
+    """Returns the implementation of an entry of `HOOKS`, and imports its module if necessary."""
+    return load(HOOKS[name])
+
+
+def is_loaded(name: str) -> bool:
+    """Returns whether the module that implements an entry of `HOOKS` has been imported."""
+    return HOOKS[name].partition(":")[0] in sys.modules
+
+
+def load(target: str) -> Any:
+    """Returns the object that a target names."""
+    module, _, attribute = target.partition(":")
+    return getattr(import_module(module), attribute)
+
+
+def load_added(target: str) -> Any:
+    """Like `load`, but raises ExtensionError, because the mistake is in a third party's code."""
+    try:
+        return load(target)
+    except (ImportError, AttributeError) as error:
+        raise ExtensionError(
+            f"An extension refers to {target}, which cannot be loaded: {error}"
+        ) from error
+
+
+def _checked(target: str) -> str:
+    module, _, attribute = target.partition(":")
+    if not all(part.isidentifier() for part in (*module.split("."), attribute)):
+        raise ExtensionError(f'The target {target!r} must have the form "package.module:name".')
+    return target
+
+
+def _import_extensions() -> None:
+    for name in os.environ.get(VARIABLE, "").replace(",", " ").split():
+        try:
+            import_module(name)
+        except Exception as error:
+            raise ExtensionError(
+                f"{VARIABLE} lists {name}, which cannot be imported: {error}. Fix the module, or "
+                "remove it from the variable."
+            ) from error
