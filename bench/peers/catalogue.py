@@ -23,7 +23,7 @@ BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
 TABLES = (*ALL_SINGLES, BATCHES, DURABLE)
 # The peers against which Quorate's targets are set.
-CLOSEST = ("huey", "dramatiq", "celery", "chasquimq", "bullmq", "dbos", "restate")
+CLOSEST = ("huey", "dramatiq", "celery", "saq", "chasquimq", "bullmq", "dbos", "restate")
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """The servers in which the peers store their jobs.
 
-Each server is started for one peer in an empty folder and stopped afterwards. Except for NATS and
-Temporal's development server, they all call fsync before they acknowledge a write.
+Each server is started for one peer in an empty folder and stopped afterwards. Redis is configured
+to call fsync before it acknowledges a write. The others keep their default durability.
 """
 
 from __future__ import annotations

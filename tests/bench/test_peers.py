@@ -166,14 +166,14 @@ def test_every_peer_is_measured_in_every_round(
     monkeypatch.setattr("bench.peers.__main__.measure", measure)
     monkeypatch.setattr("bench.peers.__main__._obstacle", lambda peer: "")
     monkeypatch.setattr(disk, "SYNCS", 1)
-    flags = ["--only", "quorate,saq", "--tables", "singles", "--rounds", "3", "--no-record"]
+    flags = ["--only", "quorate,arq", "--tables", "singles", "--rounds", "3", "--no-record"]
     monkeypatch.setattr(sys, "argv", ["peers", *flags, "--folder", str(tmp_path)])
     assert peers_main() == 0
-    assert starts == ["quorate", "saq", "quorate", "quorate"]
+    assert starts == ["quorate", "arq", "quorate", "quorate"]
     printed = capsys.readouterr().out
     assert "| 200 ±50% |" in printed
     assert "| 20 ±50% |" in printed
-    assert "* quorate: 10.00 x saq" in printed
+    assert "* quorate: 10.00 x arq" in printed
 
 
 def test_peers_and_tables_can_be_chosen() -> None:

@@ -1,4 +1,4 @@
-"""Restate with its Python SDK, served by Hypercorn over HTTP/2 as its manual recommends."""
+"""Restate with its Python SDK, served by Hypercorn over HTTP/2."""
 
 from __future__ import annotations
 
