@@ -162,12 +162,14 @@ def _is_choice(hint: object) -> bool:
 
 
 def test_type_checkers_find_the_names_that_a_module_gives_to_types() -> None:
-    assert make_sync_types.Source("wire.report").home["By"] == ".wire.report"
+    assert make_sync_types.Source("quorate.wire.report").home["By"] == "quorate.wire.report"
 
 
 def test_type_checkers_see_the_fields_of_a_request() -> None:
     tree = make_sync_types.ast.parse(inspect.getsource(GadgetRequest)).body[0]
-    base, named = make_sync_types.source_of("Named", make_sync_types.Source("resources.base"))
+    base, named = make_sync_types.source_of(
+        "Named", make_sync_types.Source("quorate.resources.base")
+    )
     method = make_sync_types.methods_of(base, named, {"V": "GadgetView"})["set"]
     method.takes_fields_of(base, tree)
     assert make_sync_types.ast.unparse(method.node).splitlines()[0] == (
