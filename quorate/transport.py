@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from .wire import late_certificates  # noqa: F401
@@ -66,6 +67,9 @@ BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 1.0
 CONNECT_TIMEOUT_SECONDS = 3.0
 ATTEMPT_TIMEOUT_SECONDS = 10.0
+SUBMISSIONS = ("/v1/jobs", "/v1/jobs/batch")
+KEY_MARGIN_SECONDS = 300.0
+KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
 # Refused before anything was written to the log, so any request may be repeated.
 NOT_APPLIED_CODES = frozenset(
     {
@@ -254,9 +258,6 @@ class Transport:
         `waited_seconds` of them have passed already.
         """
         body, head = (None, {}) if body is None else _with_head(body)
-        if method == "POST":
-            # One per request, the same for every try.
-            head["Idempotency-Key"] = os.urandom(16).hex()
         head.update(headers or ())
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
@@ -266,6 +267,8 @@ class Transport:
             retry_seconds = default_seconds()
             # Machines that are off do not refuse: each shall have been asked by then.
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
+        if method == "POST" and "Idempotency-Key" not in head:
+            head |= _new_key(path, retry_seconds + answer_seconds)
         give_up_at = blocking.now() + retry_seconds - waited_seconds
         held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
@@ -469,3 +472,18 @@ def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
     if asked is not None and rounds > 0:
         longest = min(BACKOFF_MAX_SECONDS, max(asked, longest))
     return random.uniform(longest / 4, longest)
+
+
+def _new_key(path: str, call_seconds: float) -> dict[str, str]:
+    """The headers that make a POST idempotent. They are the same for every try."""
+    key = os.urandom(16).hex()
+    if path not in SUBMISSIONS:
+        return {"Idempotency-Key": key}
+    return {"Idempotency-Key": key, "X-Quorate-Key-TTL": _key_ttl(call_seconds)}
+
+
+@lru_cache(maxsize=16)
+def _key_ttl(call_seconds: float) -> str:
+    """For how many seconds the nodes must remember a key that this client made up. Nobody repeats
+    it after the call, and a day of keys would fill the memory of a busy cluster."""
+    return str(round(min(KEY_MARGIN_SECONDS + 2 * call_seconds, KEY_TTL_MAX_SECONDS)))

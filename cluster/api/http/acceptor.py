@@ -81,7 +81,7 @@ class Acceptor:
         self._keyring = Keyring.of(services)
         self._origins = Origins(services.settings)
         self._submissions = submissions or Submissions()
-        self._key_ttl_ms = round(services.settings.idempotency_ttl_seconds * 1000)
+        self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
         self._plans = Plans(services)
         self.waits = JobWaits(services, self._keyring)
         self._fast_connections = FastConnections()
@@ -186,7 +186,7 @@ class Acceptor:
             return False
         self._submissions.require(services, who, head.length)
         key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
-        command = SubmitJobs([group], key, fingerprint, self._key_ttl_ms)
+        command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
         if quotas and not services.under_way.book(quotas):
             return False
         try:

@@ -31,6 +31,7 @@ _MEANT = {
     b"content-type": re.compile(rb"application/json(?:;[ ]?charset=utf-8)?", re.IGNORECASE),
     b"connection": re.compile(rb"keep-alive", re.IGNORECASE),
     b"prefer": re.compile(rb"return=minimal"),  # which changes nothing of an answer for one job
+    b"x-quorate-key-ttl": re.compile(rb"[1-9][0-9]{0,8}"),
     b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}"),
 }
 # None of these changes what a POST does.
@@ -65,7 +66,12 @@ class Head(NamedTuple):
     credential: str = ""
     path: str = LONE
     is_minimal: bool = False
+    key_ttl_s: int = 0  # how long the client needs its idempotency key; 0: it does not say
     request_key: str = ""
+
+    def key_ttl_ms(self, maximum_s: float) -> int:
+        """How long the idempotency key is remembered."""
+        return round(min(self.key_ttl_s or maximum_s, maximum_s) * 1000)
 
 
 class Wait(NamedTuple):
@@ -106,22 +112,23 @@ def plain_wait(head: bytes) -> Wait | None:
 
 
 @lru_cache(maxsize=512)
-def _submission(head: bytes) -> tuple[str, str, str, bool] | None:
+def _submission(head: bytes) -> tuple[str, str, str, bool, int] | None:
     """The fields of `Head` between the length and the idempotency key."""
     first, _, lines = head.partition(b"\r\n")
     path = _PATHS.get(first)
     found = None if path is None else _sender(lines)
-    return None if path is None or found is None else (found[0], found[1], path, found[2])
+    return None if path is None or found is None else (*found[:2], path, *found[2:])
 
 
 @lru_cache(maxsize=512)
-def _sender(lines: bytes) -> tuple[str, str, bool] | None:
-    """The host, the API key, and whether a minimal answer is preferred."""
+def _sender(lines: bytes) -> tuple[str, str, bool, int] | None:
+    """The host, the API key, whether a minimal answer is preferred, and `Head.key_ttl_s`."""
     fields = _fields(lines.split(b"\r\n"))
     if fields is None or b"host" not in fields:
         return None
     credential = fields.get(b"authorization", b"").decode("ascii").removeprefix(BEARER)
-    return fields[b"host"].decode("ascii"), credential, b"prefer" in fields
+    key_ttl_s = int(fields.get(b"x-quorate-key-ttl", 0))
+    return fields[b"host"].decode("ascii"), credential, b"prefer" in fields, key_ttl_s
 
 
 @lru_cache(maxsize=512)

@@ -135,6 +135,6 @@ def _propose(services: Services, few: FewJobs) -> Submitting:
         return services.submissions.submit(groups[0])
     command, beside = SubmitJobs(groups), () if few.notes is None else (few.notes,)
     if key:
-        ttl_ms = round(services.settings.idempotency_ttl_seconds * 1000)
+        ttl_ms = few.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
         command = SubmitJobs(groups, request_key_of(key), few.fingerprint, ttl_ms)
     return cast("Submitting", services.submissions.submit_alone(command, *beside))

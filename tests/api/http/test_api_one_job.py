@@ -13,6 +13,7 @@ from api_fakes import until
 
 from cluster.api.http import acceptor, job_waits
 from cluster.api.jobs import one
+from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"
 _numbers = count()
@@ -203,3 +204,31 @@ async def test_a_wait_ends_with_its_client_and_with_the_node(served: Served) -> 
     assert (await client.answer())[2]["status"] == "pending"
     await client.ended()
     await closing
+
+
+def key_lives_s(served: Served) -> list[float]:
+    """For how long each idempotency key is remembered from now on."""
+    state = served.node.raft.state
+    return [(each.expires_ms - state.now_ms) / 1000 for each in state.tables.requests.values()]
+
+
+@pytest.mark.parametrize("more", [(), (ORDINARY,)])
+@pytest.mark.parametrize("jobs", [b'{"name":"t"}', b'{"name":"t"},{"name":"u"}'])
+@pytest.mark.parametrize(("asked", "kept"), [(7, 7), (999_999_999, 86_400)])
+async def test_a_key_is_remembered_for_as_long_as_its_client_asks(
+    served: Served, more: tuple[str, ...], jobs: bytes, asked: int, kept: int
+) -> None:
+    status, _ = await submit(await served.connect(), jobs, f"X-Quorate-Key-TTL: {asked}", *more)
+    assert status == 201
+    assert key_lives_s(served) == [kept]
+
+
+async def test_the_keys_that_the_sdk_makes_up_do_not_pile_up_for_a_day(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(acceptor.Acceptor, "pass_on", None)  # The fast connection takes them.
+    url = f"http://127.0.0.1:{served.acceptor.port}"
+    async with Client(url, retry_seconds=100, follow_members=False) as client:
+        await client.submit("t")
+    (life_s,) = key_lives_s(served)
+    assert 200 < life_s < 600
