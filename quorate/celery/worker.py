@@ -146,12 +146,15 @@ def _add_revoked_task(scheduler: CeleryScheduler) -> None:
 
 
 def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
-    """The follow-up job goes to the task's own queue if this worker serves that queue."""
+    """The follow-up job goes to the task's own queue if this worker serves that queue, in any
+    tenant. The cluster adds the prefix of the tenant whose job has ended."""
     if not signals.task_revoked.receivers:
         return
     for name in scheduler.celery_tasks - INTERNAL:
         options = scheduler.tasks[name].options
-        queue = options["queue"] if not served or options["queue"] in served else served[0]
+        queue = options["queue"]
+        if served and not any(queue in (each, each.partition(".")[2]) for each in served):
+            queue = served[0]
         options["on_failure"] = job_request(revocations.NAME, {}, {"queue": queue})
 
 

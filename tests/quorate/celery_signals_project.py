@@ -77,6 +77,7 @@ app.conf.update(
         **dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), "broker"),
         "polling_interval": 0.05,
     },
+    result_expires=None,  # or Celery's beat adds a clean-up task
     task_serializer="exact",
     accept_content=["application/x-exact", "json"],
     task_default_queue=os.environ.get("QUEUE", "celery"),
@@ -193,9 +194,9 @@ def main() -> None:
         record("inspected", ping=[*inspect.ping().values()], held="terminated" in running)
         app.control.revoke("terminated", terminate=True)
         wait_for("revoked")
+        wait_for("tick", 2)  # Celery's beat ignores the answers of is_due while it starts
         Path("due").touch()
         wait_for("note", 3)
-        wait_for("tick", 2)
     hold.delay("stopping")
     wait_for("holding stopping")
 

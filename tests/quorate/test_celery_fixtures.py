@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from quorate.application.worker_defaults import WorkerFlags
 from quorate.celery import Celery, chain, signals
 from quorate.celery.exceptions import EncodeError, ImproperlyConfigured
 from quorate.celery.kombu.serialization import REGISTERED
@@ -108,6 +109,22 @@ def test_task_revoked_is_sent_for_every_revocation_and_for_no_failure(app: Celer
             jobs.advance(120)
     signals.task_revoked.disconnect(receiver)
     assert seen == [("mail", "waiting", ["a"], False, False), ("mail", "late", ["b"], False, True)]
+
+
+@pytest.mark.parametrize(
+    ("served", "queue"), [(["red.mail", "blue.mail"], "mail"), (["other"], "other"), (None, "mail")]
+)
+def test_task_revoked_is_sent_from_a_queue_that_the_worker_serves(
+    app: Celery, served: list[str] | None, queue: str
+) -> None:
+    def receiver(**details: Any) -> None: ...
+
+    app.conf.task_default_queue = "mail"
+    mail_task(app, [])
+    signals.task_revoked.connect(receiver)
+    app.scheduler._prepare_worker(WorkerFlags(queues=served))
+    signals.task_revoked.disconnect(receiver)
+    assert app.scheduler.tasks["mail"].options["on_failure"].queue == queue
 
 
 @pytest.mark.parametrize(
