@@ -33,7 +33,7 @@ up: setup  ## three nodes and two workers with a first job; says where to look a
 lab: setup  ## the scheduler lab: a cluster at http://localhost:8000 and two workers (docs/use/http.md); Ctrl-C ends it
 	@$(BIN)/quorate dev --http-base 8000
 
-check: setup  ## ruff, mypy --strict, import rules
+check: setup  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy

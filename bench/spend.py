@@ -40,7 +40,11 @@ GROUPS = (
     ("other duties", r"cluster/actors/|cluster/clock/"),
     ("HTTP: decode and group", r"cluster/api/(jobs/|http/codec)"),
     ("HTTP", r"cluster/api/|aiohttp/web"),
-    ("run jobs", r"quorate/worker/(runner|running)|quorate/(executors|context)|bench/tasks"),
+    (
+        "run jobs",
+        r"quorate/worker/(runner|running)|quorate/(executors|application/context)"
+        r"|quorate/clients/job_threads|bench/tasks",
+    ),
     ("say results", r"quorate/worker/report_queue"),
     ("stream", r"quorate/worker/|aiohttp/(client_ws|http_websocket|_websocket)"),
     ("aiohttp", r"aiohttp/"),

@@ -5,22 +5,46 @@
 ... async def send(message: str, ctx: Context) -> int: ...
 
 Names are loaded at first use, so that a small script does not pay for what it does not touch.
+
+The packages are layers, and each imports only from those on its left:
+
+    wire < clients < application < executors < worker < cli < testing
+
+`contrib` holds the extensions, which the layers reach only through `extend`.
 """
 
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
+from . import aliases
+
 if TYPE_CHECKING:
-    from .app import Scheduler
+    from .application.app import Scheduler
     from .application.batches import Batch
+    from .application.context import Context, current
+    from .application.durable.mailbox import Message
+    from .application.durable.sync_context import SyncContext
+    from .application.tasks import Task
     from .attached import Attached, attach
-    from .client import Client
-    from .context import Context, current
-    from .durable.mailbox import Message
-    from .durable.sync_context import SyncContext
-    from .embedding import Embedded, embedded
+    from .clients.client import Client
+    from .clients.handle import Handle
+    from .clients.requests import JobRequest, Retry
+    from .clients.resources.messages import ByKey
+    from .clients.resources.pieces import Gap, Restart, Stream
+    from .clients.secret import Secret
+    from .clients.sync import SyncClient, SyncHandle
+    from .clients.views import (
+        ClockCorrectionView,
+        ClockView,
+        EndedJob,
+        JobView,
+        MemberView,
+        Page,
+        WorkerView,
+    )
     from .errors import (
         AccessDenied,
         BatchRefused,
@@ -56,68 +80,57 @@ if TYPE_CHECKING:
         WorkerRefused,
         WorkflowFailed,
     )
-    from .handle import Handle
-    from .requests import JobRequest, Retry
-    from .resources.messages import ByKey
-    from .resources.pieces import Gap, Restart, Stream
-    from .secret import Secret
-    from .sync import SyncClient, SyncHandle
-    from .tasks import Task
-    from .views import (
-        ClockCorrectionView,
-        ClockView,
-        EndedJob,
-        JobView,
-        MemberView,
-        Page,
-        WorkerView,
-    )
     from .wire.schedules import ScheduleView
     from .worker import Worker
+    from .worker.embedding import Embedded, embedded
 
 __version__ = "0.1.0"
 
+aliases.install()
+
 # Where each name is defined; what is missing here is an error.
 _HOME = {
-    "Scheduler": "app",
-    "Attached": "attached",
-    "attach": "attached",
-    "Batch": "application.batches",
-    "Client": "client",
-    "Context": "context",
-    "current": "context",
-    "Embedded": "embedding",
-    "embedded": "embedding",
-    "Handle": "handle",
-    "JobRequest": "requests",
-    "Retry": "requests",
-    "ByKey": "resources.messages",
-    "Message": "durable.mailbox",
-    "Gap": "resources.pieces",
-    "Restart": "resources.pieces",
-    "Stream": "resources.pieces",
-    "Secret": "secret",
-    "SyncClient": "sync",
-    "SyncContext": "durable.sync_context",
-    "SyncHandle": "sync",
-    "Task": "tasks",
-    "ClockCorrectionView": "views",
-    "ClockView": "views",
-    "EndedJob": "views",
-    "JobView": "views",
-    "MemberView": "views",
-    "Page": "views",
-    "ScheduleView": "wire.schedules",
-    "WorkerView": "views",
-    "Worker": "worker",
+    "Scheduler": "quorate.application.app",
+    "Attached": "quorate.attached",
+    "attach": "quorate.attached",
+    "Batch": "quorate.application.batches",
+    "Client": "quorate.clients.client",
+    "Context": "quorate.application.context",
+    "current": "quorate.application.context",
+    "Embedded": "quorate.worker.embedding",
+    "embedded": "quorate.worker.embedding",
+    "Handle": "quorate.clients.handle",
+    "JobRequest": "quorate.clients.requests",
+    "Retry": "quorate.clients.requests",
+    "ByKey": "quorate.clients.resources.messages",
+    "Message": "quorate.application.durable.mailbox",
+    "Gap": "quorate.clients.resources.pieces",
+    "Restart": "quorate.clients.resources.pieces",
+    "Stream": "quorate.clients.resources.pieces",
+    "Secret": "quorate.clients.secret",
+    "SyncClient": "quorate.clients.sync",
+    "SyncContext": "quorate.application.durable.sync_context",
+    "SyncHandle": "quorate.clients.sync",
+    "Task": "quorate.application.tasks",
+    "ClockCorrectionView": "quorate.clients.views",
+    "ClockView": "quorate.clients.views",
+    "EndedJob": "quorate.clients.views",
+    "JobView": "quorate.clients.views",
+    "MemberView": "quorate.clients.views",
+    "Page": "quorate.clients.views",
+    "ScheduleView": "quorate.wire.schedules",
+    "WorkerView": "quorate.clients.views",
+    "Worker": "quorate.worker",
 }
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
+        if module := sys.modules.get(aliases.current_name(f"quorate.{name}")):
+            return module  # A loaded submodule, under its old name.
         raise AttributeError(f"module 'quorate' has no attribute {name!r}")
-    home = _HOME.get(name, "errors")
-    value = getattr(importlib.import_module(f".{home}", __name__), name)
+    home = _HOME.get(name, "quorate.errors")
+    value = getattr(importlib.import_module(home), name)
     globals()[name] = value
     return value
 

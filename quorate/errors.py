@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from math import isnan
 from typing import Any
 
-from .durations import Duration, pause_seconds
-from .texts.masking import masked
+from .clients.durations import Duration, pause_seconds
+from .clients.texts.masking import masked
 
 RETRY_LATER_SECONDS_MAX = 86_400
 

@@ -41,38 +41,41 @@ class CommandEntry(NamedTuple):
 
 BUNDLED_COMMANDS = {
     "outbox": CommandEntry(
-        "jobs that commit with the data of a database", "quorate.cli.outbox:add", has_verbs=True
+        "jobs that commit with the data of a database",
+        "quorate.contrib.outbox.cli:add",
+        has_verbs=True,
     ),
     "drill": CommandEntry(
         "rehearse a failure on the running cluster, with a verdict",
-        "quorate.cli.drill:add",
+        "quorate.contrib.drill.cli:add",
         has_verbs=True,
     ),
     "mcp": CommandEntry(
-        "serve the cluster to an AI assistant (Model Context Protocol)", "quorate.cli.mcp:add"
+        "serve the cluster to an AI assistant (Model Context Protocol)",
+        "quorate.contrib.mcp.server:add",
     ),
 }
 # The options of the core that a bundled extension implements, such as `outbox=` and `kind="ray"`.
 HOOKS = {
-    "outbox.submit": "quorate.outbox:submit",
-    "outbox.submit_sync": "quorate.outbox:submit_sync",
-    "outbox.relay": "quorate.outbox:Relay",
-    "schedules.import": "quorate.cli.schedules.import_command:add",
-    "metrics.serve": "quorate.integrations.prometheus:serve",
-    "logging.job_fields": "quorate.integrations.logging:JobFields",
-    "engines.require": "quorate.delegation.places:require_engines",
-    "engines.function": "quorate.executors.delegated_function:DelegatedFunction",
-    "engines.end_leftovers": "quorate.worker.leftovers:end_leftovers",
-    "engines.wait_removed": "quorate.delegation.base:wait_removed",
-    "container.api": "quorate.delegation.containers.api:EngineApi",
-    "container.executor": "quorate.executors.container:ContainerJob",
-    "container.payload": "quorate.delegation.containers.spec:ContainerPayload",
-    "kubernetes.executor": "quorate.executors.kubernetes:KubernetesJob",
-    "kubernetes.payload": "quorate.delegation.kubernetes.spec:KubernetesPayload",
-    "ray.executor": "quorate.executors.ray:RayJob",
-    "ray.payload": "quorate.delegation.ray.spec:RayPayload",
-    "dask.executor": "quorate.executors.dask:DaskJob",
-    "dask.payload": "quorate.delegation.dask.spec:DaskPayload",
+    "outbox.submit": "quorate.contrib.outbox:submit",
+    "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
+    "outbox.relay": "quorate.contrib.outbox:Relay",
+    "schedules.import": "quorate.contrib.importers.cli.import_command:add",
+    "metrics.serve": "quorate.contrib.integrations.prometheus:serve",
+    "logging.job_fields": "quorate.contrib.integrations.logging:JobFields",
+    "engines.require": "quorate.contrib.engines.places:require_engines",
+    "engines.function": "quorate.contrib.engines.executors.delegated_function:DelegatedFunction",
+    "engines.end_leftovers": "quorate.contrib.engines.leftovers:end_leftovers",
+    "engines.wait_removed": "quorate.contrib.engines.base:wait_removed",
+    "container.api": "quorate.contrib.engines.containers.api:EngineApi",
+    "container.executor": "quorate.contrib.engines.executors.container:ContainerJob",
+    "container.payload": "quorate.contrib.engines.containers.spec:ContainerPayload",
+    "kubernetes.executor": "quorate.contrib.engines.executors.kubernetes:KubernetesJob",
+    "kubernetes.payload": "quorate.contrib.engines.kubernetes.spec:KubernetesPayload",
+    "ray.executor": "quorate.contrib.engines.executors.ray:RayJob",
+    "ray.payload": "quorate.contrib.engines.ray.spec:RayPayload",
+    "dask.executor": "quorate.contrib.engines.executors.dask:DaskJob",
+    "dask.payload": "quorate.contrib.engines.dask.spec:DaskPayload",
 }
 
 _commands: dict[str, CommandEntry] = {}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from .sync import LoopThread
+    from .clients.sync import LoopThread
     from .testing.fake_cluster import SubmittedJobs
 
 
@@ -38,7 +38,7 @@ def quorate_eager() -> Iterator[SubmittedJobs]:
 @pytest.fixture(scope="session")
 def _quorate_thread() -> Iterator[LoopThread]:
     """Its event loop is of no concern to that of a test."""
-    from .sync import LoopThread
+    from .clients.sync import LoopThread
 
     async def nothing() -> None: ...
 

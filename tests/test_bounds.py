@@ -14,8 +14,9 @@ from cluster.api.workers import frames
 from cluster.consensus.network import wire
 from cluster.consensus.replication import replicator
 from cluster.settings import Settings
-from quorate import context, transport
-from quorate.attempts import failures
+from quorate.application import context
+from quorate.application.attempts import failures
+from quorate.clients import transport
 from quorate.executors import command, http
 from quorate.wire.frames import from_worker
 from quorate.worker import output_store, report_queue, stream

@@ -17,11 +17,11 @@ from cluster.backup.store import Store
 from cluster.history import damage
 from cluster.history.store import Store as HistoryStore
 from quorate.cli import main
-from quorate.files import NewFile, sync_folder
-from quorate.resources.backups import Backups
-from quorate.resources.debug import DebugBundles
-from quorate.transport import Transport
-from quorate.uploads import upload
+from quorate.clients.files import NewFile, sync_folder
+from quorate.clients.resources.backups import Backups
+from quorate.clients.resources.debug import DebugBundles
+from quorate.clients.transport import Transport
+from quorate.clients.uploads import upload
 
 
 class Disk:

@@ -1,23 +1,25 @@
-"""Holds the rules of `import_rules` and the bounds of the code, by reading each syntax tree."""
+"""Checks the contracts of `.importlinter` and the rules of `code_rules`, without running code."""
 
 import ast
 import gc
 import re
+import shutil
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from importlib.util import resolve_name
 from itertools import chain
 from pathlib import Path
 
 import make_places
 import pytest
-from import_rules import (
+from code_rules import (
     DETERMINISTIC,
     ROOT,
     code_faults,
     float_faults,
-    import_faults,
-    imports,
     module_name,
     nodes,
     parsed,
@@ -26,6 +28,8 @@ from import_rules import (
     set_walk_faults,
     under,
 )
+
+from quorate.aliases import current_name
 
 FILES = python_files()
 PRODUCT = [path for path in FILES if not under(module_name(path), "tests")]
@@ -44,12 +48,36 @@ def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-def test_imports_point_down() -> None:
-    faults = [
-        import_faults(module_name(path), text_of(path), path.name == "__init__.py")
-        for path in PRODUCT
-    ]
-    assert [*chain(*faults)] == []
+def lint_imports(folder: Path) -> subprocess.CompletedProcess[str]:
+    argv = [str(Path(sys.executable).with_name("lint-imports")), "--no-cache"]
+    env = {"COLUMNS": "200", "PYTHONUTF8": "1"}
+    return subprocess.run(argv, cwd=folder, env=env, capture_output=True, text=True, check=False)
+
+
+def test_imports_keep_their_contracts() -> None:
+    ended = lint_imports(ROOT)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+def test_the_product_imports_no_module_by_an_old_name() -> None:
+    """The contracts cannot follow an alias, so such an import would escape them."""
+    faults = []
+    for path in PRODUCT:
+        if under(module_name(path), "quorate", "cluster"):
+            package = ".".join(path.parent.relative_to(ROOT).parts)
+            for node in nodes(text_of(path)):
+                if isinstance(node, ast.Import | ast.ImportFrom):
+                    base = ""
+                    if isinstance(node, ast.ImportFrom):
+                        base = resolve_name("." * node.level + (node.module or ""), package) + "."
+                    names = [base + each.name for each in node.names]
+                    faults += [f"{path}: {name}" for name in names if current_name(name) != name]
+    assert faults == []
+
+
+def test_the_root_script_imports_neither_raft_nor_pickle() -> None:
+    """The contracts cover packages only."""
+    assert not re.search(r"(import|from) (pysyncobj|pickle)", text_of(ROOT / "node.py"))
 
 
 def test_no_module_runs_text_as_code() -> None:
@@ -184,63 +212,34 @@ def test_the_tree_was_found() -> None:
 # The rules themselves, on sources that break them.
 
 
-@pytest.mark.parametrize(
-    ("module", "source", "fault"),
-    [
-        ("cluster.machine.jobs.moves", "import time", "may not import time"),
-        ("cluster.machine.jobs.moves", "from os import path", "may not import os"),
-        ("cluster.machine.jobs.moves", "def f():\n    import random", "may not import random"),
-        (
-            "cluster.machine.jobs.moves",
-            "from cluster.clock import Clock",
-            "may not import cluster.clock",
-        ),
-        ("cluster.machine.jobs.moves", "from cluster.policy import cron", "beside cluster.policy"),
-        ("cluster.timerwheel", "import uuid", "may not import uuid"),
-        ("cluster.timerwheel", "import cluster.clock", "may not import cluster"),
-        ("cluster.policy.cron", "import asyncio", "may not import asyncio"),
-        ("cluster.policy.cron", "from random import Random", "may not import random"),
-        ("cluster.policy.cron", "from cluster import raft_state", "below or beside"),
-        ("cluster.actors.workers.registry", "from aiohttp import web", "may not import aiohttp"),
-        ("cluster.actors.workers.registry", "from ...api import app", "may not import cluster.api"),
-        (
-            "cluster.raft_state",
-            "import cluster.actors.workers.registry",
-            "may not import cluster.actors",
-        ),
-        ("cluster.projections.metrics", "import cluster.raft_state", "below or beside"),
-        ("cluster.api.jobs.single", "import pysyncobj.config", "may not import pysyncobj"),
-        ("cluster.api.jobs.single", "from cluster.machine import tables", "cluster.machine.tables"),
-        ("cluster.history.store", "import pysyncobj", "only cluster.consensus may"),
-        ("cluster.consensus.engine", "import pickle", "may not import pickle"),
-        ("cluster.consensus.engine", "from cluster.machine import apply", "below or beside"),
-        ("cluster.consensus.engine", "import quorate", "may not import quorate"),
-        ("quorate.client", "from cluster.settings import Settings", "may not import cluster"),
-        ("quorate.wire.parsing.text", "from quorate.client import Client", "nothing of ours"),
-        ("cluster.novelty", "", "no place in RANKS"),
-    ],
-)
-def test_a_forbidden_import_is_found(module: str, source: str, fault: str) -> None:
-    assert any(fault in line for line in import_faults(module, source))
+FORBIDDEN_IMPORTS = {
+    "cluster.machine.apply": "time",
+    "cluster.timerwheel": "datetime",
+    "cluster.raft_state": "cluster.api",
+    "cluster.history": "pysyncobj",
+    "cluster.consensus": "pickle",
+    "cluster.insight": "cluster.actors.proposals",
+    "cluster.serving": "quorate.errors",
+    "quorate.wire": "quorate.clients",
+    "quorate.clients": "quorate.application",
+    "quorate.worker": "quorate.contrib",
+    "quorate.cli": "cluster.settings",
+    "quorate.contrib.mcp": "quorate.executors.base",
+}
 
 
-@pytest.mark.parametrize(
-    ("module", "source"),
-    [
-        ("cluster.machine.jobs.moves", "from cluster.timerwheel import TimerWheel"),
-        ("cluster.machine.jobs.moves", "from . import tables\nfrom .tables import Job"),
-        ("cluster.consensus.engine", "import time, os, pysyncobj"),
-        ("cluster.api.jobs.single", "from aiohttp import web\nfrom cluster.machine import views"),
-        ("cluster.main", "from cluster.node import Node"),
-        ("cluster", "from cluster.node import Node"),
-        ("quorate.testing", "from cluster import Node"),
-        ("cluster.settings.layers", "from quorate.wire.parsing.switches import parse_switch"),
-        ("quorate.node", "from cluster.node import Node"),
-        ("quorate.testing.cluster", "from cluster import Node"),
-    ],
-)
-def test_an_allowed_import_is_not(module: str, source: str) -> None:
-    assert import_faults(module, source) == []
+def test_forbidden_imports_are_found(tmp_path: Path) -> None:
+    for package in ("quorate", "cluster", "chaos", "bench"):
+        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("*.pyc"))
+    shutil.copy(ROOT / ".importlinter", tmp_path)
+    for module, imported in FORBIDDEN_IMPORTS.items():
+        path = tmp_path / module.replace(".", "/")
+        path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+        path.write_text(f"{text_of(path)}\ndef lazy():\n    import {imported}\n", encoding="utf-8")
+    (tmp_path / "quorate" / "unplaced.py").touch()
+    report = " ".join(lint_imports(tmp_path).stdout.split())
+    expected = [f"{module} -> {imported} " for module, imported in FORBIDDEN_IMPORTS.items()]
+    assert [each for each in (*expected, "quorate.unplaced") if each not in report] == []
 
 
 def test_handlers_are_found_where_they_are() -> None:
@@ -248,15 +247,9 @@ def test_handlers_are_found_where_they_are() -> None:
     assert make_places.TARGET.read_text(encoding="utf-8") == make_places.text()
 
 
-def test_relative_imports_are_resolved() -> None:
-    source = "from . import a\nfrom ..b import c\nfrom .d import e"
-    assert list(imports(source, "x.y.z", is_package=False)) == ["x.y.a", "x.b.c", "x.y.d.e"]
-    assert list(imports(source, "x.y", is_package=True)) == ["x.y.a", "x.b.c", "x.y.d.e"]
-
-
 def test_code_calls_are_found() -> None:
     source = "x = eval(text)\nexec(x)\nre.compile(y)\n__import__(z)"
-    assert [line.split()[-1] for line in code_faults("quorate.app", source)] == [
+    assert [line.split()[-1] for line in code_faults("quorate.application.app", source)] == [
         "eval()",
         "exec()",
         "__import__()",

@@ -19,10 +19,10 @@ from chaos.forecast.day import DAY_S, HOUR_S, MIDNIGHT_MS, Day
 from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
-from cluster.actors.forecast.forecasts import Question, forecast
-from cluster.actors.forecast.telling import Told
-from cluster.actors.forecast.workforce import Wanted
 from cluster.actors.workers import detector
+from cluster.insight.forecast.forecasts import Question, forecast
+from cluster.insight.forecast.telling import Told
+from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.loop import VirtualLoop, close
 

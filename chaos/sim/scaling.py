@@ -22,10 +22,10 @@ from chaos.sim.node import SimNode
 from chaos.sim.timetable import DAY_MS, few
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World, owned_task
-from cluster.actors.scaling.scaling import Scaling
 from cluster.api.workers.scaling import pools_of, view_of
 from cluster.history.totals import Key as TotalKey
 from cluster.history.totals import Total
+from cluster.insight.scaling.scaling import Scaling
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.model import JobSpec, WorkerSpec

@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from cluster.actors.backlogs import Backlogs
 from cluster.actors.proposals.under_way import UnderWay
-from cluster.actors.scaling.scaling import Scaling
 from cluster.actors.step_room import StepRoom
+from cluster.insight.scaling.scaling import Scaling
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.assigned import Assigned

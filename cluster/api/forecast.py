@@ -10,11 +10,6 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from cluster.actors.forecast.doubts import COMING
-from cluster.actors.forecast.forecasts import ForecastError, Forecasts, Question
-from cluster.actors.forecast.left_out import UnknownNameError
-from cluster.actors.forecast.telling import QueueTold, RunTold, Told
-from cluster.actors.forecast.workforce import UnknownPoolError, Viewer, Wanted
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE
 from cluster.api.access.tenants import own, shown
@@ -22,6 +17,11 @@ from cluster.api.errors import ProblemError
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Routes
+from cluster.insight.forecast.doubts import COMING
+from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Question
+from cluster.insight.forecast.left_out import UnknownNameError
+from cluster.insight.forecast.telling import QueueTold, RunTold, Told
+from cluster.insight.forecast.workforce import UnknownPoolError, Viewer, Wanted
 from cluster.machine.access.own_tasks import named
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time

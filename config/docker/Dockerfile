@@ -9,6 +9,7 @@ FROM python:3.13-slim
 
 COPY pyproject.toml README.md /src/
 COPY quorate /src/quorate
+COPY quorate-stubs /src/quorate-stubs
 COPY cluster /src/cluster
 RUN pip install --no-cache-dir "/src[secrets,oidc]" \
  && rm -r /src \

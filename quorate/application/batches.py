@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable
 from typing import Any, Literal
 
-from ..durations import Duration, to_seconds
+from ..clients.durations import Duration, to_seconds
 from ..errors import TaskDefinitionError
 
 SIZE_MAX = 10_000

@@ -19,12 +19,12 @@ from typing import Any
 
 import msgspec
 
-from .. import payloads
-from ..context import CURRENT, Context
+from ..clients import payloads
+from ..clients.views import EndedJob
 from ..errors import PayloadInvalid, RetryLater
-from ..views import EndedJob
 from ..wire.parsing.limits import ATTEMPTS_SKIPPED_MIN
 from ..wire.parsing.payload import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
+from .context import CURRENT, Context
 
 Bind = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..app import Scheduler
+from .app import Scheduler
 
 CARRIER = "__quorate_scheduler__"
 

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec import UNSET
 
-from ..durations import Duration
+from ..clients.durations import Duration
+from ..clients.requests import JobRequest, job_request
+from ..clients.resources.workflows import Run, Workflows, WorkflowView
+from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
-from ..requests import JobRequest, job_request
-from ..resources.workflows import Run, Workflows, WorkflowView
-from ..sync import SyncRun
-from ..tasks import Task
 from .keyed import require_fixed
 from .only_jobs import require_no_outbox
+from .tasks import Task
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
+    from .app import Scheduler
 
 Wire = dict[str, Any]
 # In place of no steps at all: one that is over at once.

@@ -19,10 +19,10 @@ from ..errors import QuorateError, Unavailable
 from ..wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..client import Client
-    from ..resources.schedules import ScheduleSpec
+    from ..clients.client import Client
+    from ..clients.resources.schedules import ScheduleSpec
     from ..wire.schedules import ScheduleView
+    from .app import Scheduler
 
 logger = logging.getLogger("quorate")
 BROUGHT_AT_ONCE = 20

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from .. import payloads
+from ..clients import payloads
+from ..clients.foreign import has_pydantic_model
+from ..clients.releases import require_release
+from ..clients.requests import option_fields
+from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..foreign import has_pydantic_model
-from ..releases import require_release
-from ..requests import option_fields
-from ..schedule_options import schedule_fields
 from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.labels import is_label
 from ..wire.parsing.references import MARK as SECRET_MARK
@@ -30,7 +30,7 @@ from .keyed import COMPUTED, named
 from .signatures import BATCH_RULE, is_context, parameters_of
 
 if TYPE_CHECKING:
-    from ..resources.schedules import ScheduleSpec
+    from ..clients.resources.schedules import ScheduleSpec
 
 logger = logging.getLogger("quorate")
 

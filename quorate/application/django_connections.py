@@ -10,7 +10,7 @@ import asyncio
 import sys
 from typing import Any
 
-from ..context import Context
+from .context import Context
 
 
 def are_used() -> bool:

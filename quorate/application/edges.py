@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from ..resources.workflows import Condition
+from ..clients.resources.workflows import Condition
 
 On = Literal["success", "failure", "ended"]
 Plain = str | int | float | bool | None

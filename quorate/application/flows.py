@@ -27,12 +27,12 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ..durations import Duration, to_seconds
+from ..clients.durations import Duration, to_seconds
+from ..clients.requests import job_request
+from ..clients.resources.workflows import Run
+from ..clients.sync import SyncRun
+from ..clients.views import EndedJob
 from ..errors import TaskDefinitionError
-from ..requests import job_request
-from ..resources.workflows import Run
-from ..sync import SyncRun
-from ..views import EndedJob
 from .annotations import header_of
 from .binding import is_ended_job
 from .definitions import check_task
@@ -42,9 +42,9 @@ from .only_jobs import require_no_outbox
 from .undoing import Undoable
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..client import Client
-    from ..tasks import Task
+    from ..clients.client import Client
+    from .app import Scheduler
+    from .tasks import Task
 
 
 class FlowNode:

@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..context import Context, current
 from ..errors import QuorateError, TaskDefinitionError
-from ..watchers import watched
 from . import django_connections
+from .context import Context, current
+from .watchers import watched
 
 if TYPE_CHECKING:
-    from ..tasks import Task
+    from .tasks import Task
 
 logger = logging.getLogger("quorate.worker")
 

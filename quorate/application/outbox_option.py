@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from .. import extend
 
 if TYPE_CHECKING:
-    from ..handle import Handle
-    from ..requests import JobRequest
-    from ..sync import SyncHandle
+    from ..clients.handle import Handle
+    from ..clients.requests import JobRequest
+    from ..clients.sync import SyncHandle
 
 
 async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:

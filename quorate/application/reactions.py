@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import msgspec
 
-from .. import payloads
-from ..context import Context
-from ..durations import Duration
+from ..clients import payloads
+from ..clients.durations import Duration
+from ..clients.requests import option_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..requests import option_fields
 from ..wire.event_rules import RuleRequest
+from .context import Context
 from .keyed import is_computed
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..tasks import Task
+    from .app import Scheduler
+    from .tasks import Task
 
 
 class ReactionOptions(TypedDict, total=False):

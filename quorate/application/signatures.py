@@ -18,13 +18,13 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from .. import payloads
-from ..context import Context
+from ..clients import payloads
+from ..clients.requests import SubmitOptions
 from ..errors import TaskDefinitionError
-from ..requests import SubmitOptions
 from ..wire.parsing.payload import ALONE, NAMED, marked
 from .annotations import header_of
 from .binding import Bind, bind, is_ended_job, members_of
+from .context import Context
 
 logger = logging.getLogger("quorate")
 

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
-    from ..durable.sync_context import (
+    from ..clients.durations import Duration as Time
+    from ..clients.requests import Dependencies as Jobs
+    from ..clients.requests import Priority, Retry, SubmitOptions
+    from ..clients.requests import Successor as Next
+    from ..clients.views import EndedJob
+    from .durable.sync_context import (
         SyncContext as Context,  # functions that take any take this one
     )
-    from ..durations import Duration as Time
-    from ..requests import Dependencies as Jobs
-    from ..requests import Priority, Retry, SubmitOptions
-    from ..requests import Successor as Next
-    from ..views import EndedJob
 
     A = TypeVar("A")
     B = TypeVar("B")

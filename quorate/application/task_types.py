@@ -13,15 +13,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
     from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
-    from ..context import Context
-    from ..durable.sync_context import SyncContext
-    from ..durations import Duration
-    from ..handle import Handle
-    from ..requests import JobRequest, Priority, Retry, Successor
-    from ..sync import SyncHandle
-    from ..tasks import Task
+    from ..clients.durations import Duration
+    from ..clients.handle import Handle
+    from ..clients.requests import JobRequest, Priority, Retry, Successor
+    from ..clients.sync import SyncHandle
+    from .context import Context
+    from .durable.sync_context import SyncContext
     from .kinds import Kind
     from .submission_types import Like
+    from .tasks import Task
 
     A = TypeVar("A")
     B = TypeVar("B")

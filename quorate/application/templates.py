@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from .. import payloads, secret
-from ..durations import Duration
+from ..clients import payloads, secret
+from ..clients.durations import Duration
+from ..clients.requests import option_fields
+from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..requests import option_fields
-from ..schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..wire.placeholders import PARAM, Parameter
 from ..wire.template_content import content_of, digest_of
 from ..wire.templates import TemplateContent
@@ -30,8 +30,8 @@ from .keyed import is_computed
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..app import Scheduler
-    from ..tasks import Task
+    from .app import Scheduler
+    from .tasks import Task
 
 TRIGGERS = frozenset({"schedule", "every", "at", "any_of"})
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from msgspec import UNSET
 
+from ..clients.requests import JobRequest, job_request
 from ..errors import TaskDefinitionError
-from ..requests import JobRequest, job_request
 from ..wire.parsing.releases import ANY
 from .keyed import require_fixed
 
 if TYPE_CHECKING:
-    from ..tasks import Task
     from .task_types import TaskOptions
+    from .tasks import Task
 
 
 class Undoable:

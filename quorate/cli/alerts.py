@@ -14,7 +14,7 @@ from .output import complain, print_done
 from .simple import add_delete, add_list
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = ("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify", "open")
 INCIDENT_COLUMNS = ("alert", "subject", "text", "began_at", "fired_at", "over_at")

@@ -15,7 +15,7 @@ from .options import Commands, leaf, with_client
 from .output import print_done, print_item, print_rows
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 Shown = Callable[[argparse.Namespace], None]
 Work = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Shown]]

@@ -11,7 +11,7 @@ from .options import Commands, leaf, option
 from .output import print_table
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 BACKUP = "cluster.backup"
 
@@ -50,7 +50,7 @@ def taking(parser: argparse.ArgumentParser) -> None:
 
 async def run_take(client: Client, args: argparse.Namespace) -> Shown:
     """quorate backup take, quorate cluster backup"""
-    from ..uploads import is_address, without_credentials
+    from ..clients.uploads import is_address, without_credentials
 
     take = client.backups.put if is_address(args.to) else client.backups.save
     level = getattr(args, "consistency", None)

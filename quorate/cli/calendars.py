@@ -14,9 +14,9 @@ from .output import print_item, print_rows, print_table, wants_json
 from .simple import add_list
 
 if TYPE_CHECKING:
-    from ..calendar_files import Found
-    from ..client import Client
-    from ..resources.calendars import CalendarView, Days
+    from ..clients.client import Client
+    from ..clients.resources.calendars import CalendarView, Days
+    from .calendar_files import Found
 
 COLUMNS = ("name", "day_count", "first", "last", "used_by", "description")
 DAY = ("date", "label")
@@ -141,7 +141,7 @@ async def _import_public(client: Client, args: Namespace, years: list[int]) -> S
 
 def _read(args: Namespace) -> Found:
     """Before anything is asked of the cluster."""
-    from ..calendar_files import CalendarRefused, Wanted, read_calendar
+    from .calendar_files import CalendarRefused, Wanted, read_calendar
 
     if "://" in args.file:
         raise UsageError(f"{args.file}: save it first: curl -o days.ics ADDRESS")

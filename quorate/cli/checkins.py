@@ -11,7 +11,7 @@ from .options import Commands, UsageError
 from .simple import add_delete, add_list, add_set, add_show
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 AGAIN = "--retry 60 --retry-delay 10 --retry-connrefused"  # for ten minutes, if no node answers
 COLUMNS = ("name", "state", "expected_at", "heard_at", "note")

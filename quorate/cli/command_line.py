@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from .. import extend
-from ..texts import print_any_text
+from ..clients.texts import print_any_text
 from .options import (
     LateParser,
     UsageError,

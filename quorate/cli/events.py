@@ -12,7 +12,7 @@ from .output import print_done
 from .started import add_started, started
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = ("name", "event", "job", "when")
 

@@ -14,9 +14,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from ..client import Client
+from ..clients.client import Client
+from ..clients.resources.backups import check
 from ..errors import Conflict, NotFound, QuorateError, Unavailable
-from ..resources.backups import check
 from .output import complain
 
 FIRST_SECONDS, LONGEST_SECONDS = 30.0, 600.0  # of a round; each is twice as long as the last one

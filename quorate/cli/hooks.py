@@ -13,7 +13,7 @@ from .simple import add_delete, add_list, add_show
 from .started import add_started, started
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 DELIVERIES = 20
 DELIVERY_COLUMNS = ("id", "status", "created_at", "payload")

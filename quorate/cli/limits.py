@@ -18,7 +18,7 @@ from .queues import (
 from .simple import add_list
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = (
     "key", "value", "concurrency", "rate", "burst", "weight", "running", "paused", "breaker",

@@ -10,7 +10,7 @@ from .options import Commands, option
 from .simple import add_list
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = ("name", "size", "free", "owner", "fence", "since", "expires_at", "waiting")
 

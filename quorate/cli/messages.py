@@ -10,8 +10,8 @@ from .answers import Shown, ask, done, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
 
 if TYPE_CHECKING:
-    from ..client import Client
-    from ..resources.messages import Address, Recipient
+    from ..clients.client import Client
+    from ..clients.resources.messages import Address, Recipient
 
 COLUMNS = ("id", "job_id", "topic", "status", "payload", "output", "sent_at")
 STATE_COLUMNS = ("name", "payload", "published_at")
@@ -49,7 +49,7 @@ def _add_address(parser: ArgumentParser) -> None:
 
 
 def _address(args: Namespace) -> Address:
-    from ..resources.messages import ByKey
+    from ..clients.resources.messages import ByKey
 
     if args.unique_key is not None:
         return ByKey(args.job, args.unique_key, args.queue)
@@ -61,7 +61,7 @@ def _address(args: Namespace) -> Address:
 def _recipient(args: Namespace) -> Recipient:
     import msgspec
 
-    from ..requests import job_request
+    from ..clients.requests import job_request
 
     if args.submit is None:
         return _address(args)

@@ -14,8 +14,8 @@ from ..wire.parsing.switches import parse_switch
 from ..wire.parsing.variables import bare
 
 if TYPE_CHECKING:
-    from ..client import Client
-    from ..transport import Consistency
+    from ..clients.client import Client
+    from ..clients.transport import Consistency
 
 T = TypeVar("T")
 LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
@@ -44,7 +44,7 @@ def size(text: str) -> int:
 
 def moment(text: str) -> str:
     """The type of a flag that takes a time, in every spelling that is clear; in RFC 3339 then."""
-    from ..durations import to_rfc3339
+    from ..clients.durations import to_rfc3339
 
     try:
         return to_rfc3339(text)
@@ -216,7 +216,7 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
     """Runs `work(client)` to its end."""
     import asyncio
 
-    from ..client import Client
+    from ..clients.client import Client
 
     retry_s = getattr(args, "retry_seconds", None)
     if retry_s is None:

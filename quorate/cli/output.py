@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from .options import switch_variable
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 CELL_CHARS_MAX = 48
 WHOLE = ("why",)  # the end of such a sentence is what people look for
@@ -112,7 +112,7 @@ async def whole_output(client: Client, output: Any) -> Any:
 
 def complain(problem: object) -> None:
     """One line on stderr, whatever the problem has in it."""
-    from ..texts.masking import masked
+    from ..clients.texts.masking import masked
 
     print(f"quorate: {masked(' '.join(str(problem).split()))}", file=sys.stderr)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from .options import UsageError
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 PAGE = 500  # no answer has more
 
@@ -33,7 +33,7 @@ async def first_of(
 
 async def all_of(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
     """Every item of the list at `path`."""
-    from ..pages import items_of
+    from ..clients.pages import items_of
     from ..wire.base import Page
 
     pages = Page[dict[str, Any]]

@@ -18,9 +18,9 @@ from .output import print_json, wants_json
 from .progress import doing
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
-PAST = "cluster.past"
+PAST = "cluster.insight.replay"
 HOURS = (1, 24)
 HEEDED = ("--nodes", "--key-file", "--json")
 TIMES = "14:02 (UTC, of the last 24 hours) or RFC 3339"

@@ -10,7 +10,7 @@ from .options import Commands, option
 from .simple import add_show
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = ("id", "text", "to", "job_id", "asked_at", "due_at")
 

@@ -15,7 +15,7 @@ from .simple import add_list, add_show
 from .undo import way_back_for_many
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
 COLUMNS = (
     "name", "ready", "scheduled", "retrying", "running", "oldest_ready_seconds", "paused",

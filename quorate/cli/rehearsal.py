@@ -23,7 +23,7 @@ from .past import HEEDED, PAST
 from .progress import doing
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
 
     Work = Callable[[Client], Coroutine[Any, Any, Any]]
 
@@ -160,7 +160,7 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
 
 async def _marks(client: Client) -> list[dict[str, Any]]:
     """What each node tells of itself."""
-    from ..client import Client
+    from ..clients.client import Client
     from ..errors import QuorateError
 
     marks = []

@@ -17,7 +17,7 @@ HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may 
 
 def with_secrets(payload: Any, options: Sequence[str]) -> Any:
     """The payload with each field set. Objects on the way to a field are created as needed."""
-    from ..secret import Secret
+    from ..clients.secret import Secret
     from ..wire.parsing.references import NAME
 
     for option in options:
@@ -37,8 +37,8 @@ def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]
     comes from the operator's own file, and has to work where text references are turned off."""
     from msgspec import Raw
 
-    from .. import payloads
-    from ..secret import Secret
+    from ..clients import payloads
+    from ..clients.secret import Secret
     from ..wire.parsing.references import filled, named_in
 
     text = payloads.encode(definition.get("payload"))

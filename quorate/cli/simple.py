@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from msgspec import Struct
     from msgspec.inspect import Field, Type
 
-    from ..client import Client
+    from ..clients.client import Client
 
 DURATION = "_seconds"  # ends the names of fields that flags take without it, as 30, 30s or 5min
 
 
 def add(verbs: Commands, noun: str, columns: Sequence[str]) -> None:
     """Declares what the resource can do."""
-    module = import_module(f"..resources.{_attribute(noun)}", __package__)
+    module = import_module(f"quorate.clients.resources.{_attribute(noun)}")
     resource = getattr(module, noun.title().replace("-", ""))
     add_list(verbs, noun, columns, f"list the {noun}")
     if hasattr(resource, "get"):

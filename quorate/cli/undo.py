@@ -13,7 +13,7 @@ from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ..clients.client import Client
     from ..wire.many_jobs import ItemResult
 
 COLUMNS = ("id", "at", "action", "by", "jobs", "undone", "left", "lost")

@@ -12,8 +12,8 @@ from .output import print_json, wants_json
 from .pages import first_of
 
 if TYPE_CHECKING:
-    from ..client import Client
-    from ..resources.workflows import StepView, WorkflowView
+    from ..clients.client import Client
+    from ..clients.resources.workflows import StepView, WorkflowView
 
 COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "reason")
 MARKS = {

@@ -13,7 +13,7 @@ from typing import Any
 
 from .. import extend
 from ..application.kinds import Kind
-from ..tasks import Task
+from ..application.tasks import Task
 from .async_function import AsyncFunction
 from .base import Executor, JobLimits, Tools
 from .batched import Batched

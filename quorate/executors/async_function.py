@@ -8,11 +8,11 @@ from inspect import iscoroutinefunction
 from types import FunctionType
 from typing import Any
 
+from ..application.attempts.forks import end_child
 from ..application.binding import OPEN
-from ..attempts.forks import end_child
-from ..context import GetContext
-from ..payloads import LARGE_BYTES
-from ..tasks import Task
+from ..application.context import GetContext
+from ..application.tasks import Task
+from ..clients.payloads import LARGE_BYTES
 from ..wire.parsing.payload import ALONE, MARK_BYTES
 from .base import Executor, Tools
 from .measuring import LoopMeter

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from .. import extend
-from ..context import Context, GetContext
+from ..application.context import Context, GetContext
+from ..application.tasks import INTERRUPTIONS
+from ..clients.job_threads import JobThreads
 from ..errors import PayloadInvalid
-from ..tasks import INTERRUPTIONS
 from .engine_settings import ContainerRules, Engines, reached
-from .job_threads import JobThreads
 from .process_pool import ProcessPool, Recycling
 
 if TYPE_CHECKING:

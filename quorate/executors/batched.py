@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from ..context import GetContext
+from ..application.context import GetContext
+from ..application.tasks import Task
 from ..errors import PayloadInvalid
-from ..tasks import Task
 from .async_function import AsyncFunction
 from .base import Executor, Tools
 from .thread_function import ThreadFunction

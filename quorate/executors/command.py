@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from ..context import LOG_BYTES_MAX, Context, GetContext
+from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
 from . import confinement
 from .base import Executor, JobLimits, Tools, confinement_of, read_payload

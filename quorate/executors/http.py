@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from ..context import GetContext
+from ..application.context import GetContext
+from ..clients.payloads import FilledPayload
+from ..clients.texts import safe
+from ..clients.texts.masking import masked
 from ..errors import NonRetryable
-from ..payloads import FilledPayload
-from ..texts import safe
-from ..texts.masking import masked
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire.parsing import references
 from ..wire.parsing.nesting import is_too_deep

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from ..context import CURRENT
+from ..application.context import CURRENT
 
 KIB = 1024
 # Telling a measure takes worker and cluster longer than a job that does next to nothing.

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..texts.log_lines import is_json
+from ..clients.texts.log_lines import is_json
 from . import process_wire as wire
 from .fork_server import Forked
 

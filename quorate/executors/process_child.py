@@ -18,11 +18,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from ..app import Scheduler
 from ..application import django_project
-from ..application.carriers import scheduler_of
-from ..application.flows import Step
-from ..attempts.failures import (
+from ..application.app import Scheduler
+from ..application.attempts.failures import (
     is_postponed,
     log_failure,
     retry_after_ms,
@@ -31,26 +29,28 @@ from ..attempts.failures import (
     trace_of,
     type_name,
 )
-from ..attempts.forks import end_child
-from ..attempts.job_logging import close_line, keep_prints, keep_records
-from ..context import CURRENT, Context
-from ..durable.plain import finish_from_thread
-from ..durable.sending import DONE
-from ..durable.store import Store
-from ..durable.sync_context import SyncContext
+from ..application.attempts.forks import end_child
+from ..application.attempts.job_logging import close_line, keep_prints, keep_records
+from ..application.carriers import scheduler_of
+from ..application.context import CURRENT, Context
+from ..application.durable.plain import finish_from_thread
+from ..application.durable.sending import DONE
+from ..application.durable.store import Store
+from ..application.durable.sync_context import SyncContext
+from ..application.durable.thread_call import ThreadStopped
+from ..application.flows import Step
+from ..application.tasks import Task
+from ..application.watchers import tell_failed
+from ..clients.payloads import encode, encode_result
+from ..clients.texts import print_any_text, safe
+from ..clients.texts.hidden_records import hide_in_records
+from ..clients.texts.log_lines import configure
+from ..clients.texts.masking import Mask
 from ..errors import BeginAgain, NonRetryable
-from ..payloads import encode, encode_result
-from ..tasks import Task
-from ..texts import print_any_text, safe
-from ..texts.hidden_records import hide_in_records
-from ..texts.log_lines import configure
-from ..texts.masking import Mask
-from ..watchers import tell_failed
 from . import process_wire as wire
 from .confinement import SANDBOX, confine, limit_cpu
 from .measuring import ProcessMeter
 from .process_steps import PipeSending, PipeStore
-from .thread_call import ThreadStopped
 
 SANDBOXED = " (in the sandbox: without network, and writing temporary files only)"
 

@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 
-from ..attempts.failures import ToldError
-from ..context import Context, GetContext
-from ..durable.sending import void
+from ..application.attempts.failures import ToldError
+from ..application.context import Context, GetContext
+from ..application.durable.sending import void
+from ..application.tasks import Task
+from ..clients.payloads import FilledPayload
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
-from ..payloads import FilledPayload
-from ..tasks import Task
 from . import process_wire as wire
 from .base import Executor, NeverBegun, ProcessCrashed, Tools
 from .pool_process import PoolProcess, ProcessGone

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ..attempts.failures import is_postponed, retry_after_ms
-from ..context import Context
-from ..durable.sending import settled
-from ..durable.store import ASKS, IN_THREAD, Said, Store, held
+from ..application.attempts.failures import is_postponed, retry_after_ms
+from ..application.context import Context
+from ..application.durable.sending import settled
+from ..application.durable.store import ASKS, IN_THREAD, Said, Store, held
 from ..errors import QuorateError, RetryLater
 from ..wire.durable import MoveAnswer, StepsAnswer
 from . import process_wire as wire

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ..context import StopReason
+from ..application.context import StopReason
 
 LENGTH = struct.Struct("!I")
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ..context import GetContext
+from ..application.context import GetContext
 from .base import Executor, Tools, read_payload
 
 

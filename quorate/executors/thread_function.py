@@ -14,12 +14,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..context import GetContext
-from ..durable.sync_context import SyncContext
-from ..tasks import Task
+from ..application.context import GetContext
+from ..application.durable.sync_context import SyncContext
+from ..application.durable.thread_call import ThreadCall, ThreadStopped
+from ..application.tasks import Task
 from .base import Executor, Tools
 from .measuring import LoopMeter, OnLoop, in_thread
-from .thread_call import ThreadCall, ThreadStopped
 
 
 class ThreadFunction(Executor):

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import UNSET
 
-from .. import payloads
-from ..tasks import Task
+from ..application.tasks import Task
+from ..clients import payloads
 from ..wire.parsing.payload import ABSENT, given
 from .attempt import run_attempt
 from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
@@ -30,8 +30,8 @@ from .simulation import Stuck, mocked  # noqa: F401  (it sees aiohttp before a t
 from .stub import ContextStub, NotDurable
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..durations import Duration
+    from ..application.app import Scheduler
+    from ..clients.durations import Duration
     from .simulation.world import World
 
 # Beside what is defined here.

@@ -9,16 +9,16 @@ from collections.abc import Coroutine
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
+from ..application.context import CURRENT
+from ..application.durable.unawaited import cause_of
 from ..application.kinds import ELSEWHERE
-from ..context import CURRENT
-from ..durable.unawaited import cause_of
 from ..errors import PayloadInvalid, RetryLater
 from ..executors import Executor, Tools, executor_of
 from ..executors.async_function import AsyncFunction
 from ..executors.thread_function import ThreadFunction
 
 if TYPE_CHECKING:
-    from ..tasks import Task
+    from ..application.tasks import Task
     from .stub import ContextStub
 
 END_SECONDS = 5.0  # for what does not end when its function has left

@@ -13,8 +13,8 @@ from ..wire.parsing.job_fields import TaskOptions
 from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..client import Client
+    from ..application.app import Scheduler
+    from ..clients.client import Client
 
 logger = logging.getLogger("quorate.testing")
 

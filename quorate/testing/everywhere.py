@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from ..app import MADE, ON_MADE, Scheduler
+from ..application.app import MADE, ON_MADE, Scheduler
 from ..worker import Worker
 from . import faked
 from .fake_cluster import FakeCluster, SubmittedJobs
 
 if TYPE_CHECKING:
-    from ..sync import LoopThread
+    from ..clients.sync import LoopThread
 
 
 @contextmanager

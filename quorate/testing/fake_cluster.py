@@ -25,17 +25,17 @@ from urllib.parse import unquote
 
 import msgspec
 
-from .. import payloads, secret
-from ..attempts.failures import text_of
-from ..batching import submit_all
-from ..client import Client
-from ..connection.paths import path_of
-from ..durable.plain import in_thread
-from ..durations import Duration, to_seconds
+from ..application.attempts.failures import text_of
+from ..application.durable.plain import in_thread
+from ..clients import payloads, secret
+from ..clients.batching import submit_all
+from ..clients.client import Client
+from ..clients.connection.paths import path_of
+from ..clients.durations import Duration, to_seconds
+from ..clients.texts.masking import Mask
+from ..clients.transport import Response, refuse
+from ..clients.views import FINISHED, EndedJob
 from ..errors import BatchRefused, NonRetryable, QuorateError
-from ..texts.masking import Mask
-from ..transport import Response, refuse
-from ..views import FINISHED, EndedJob
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.many_jobs import TAKES_HEADER
 from ..wire.parsing.origins import split_origin
@@ -45,10 +45,10 @@ from .places import note_submission
 from .running import Completed, Failed, Outcome, Run, has_loop
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
-    from ..durable.called import Called
-    from ..handle import Handle
-    from ..requests import JobRequest
+    from ..application.app import Scheduler
+    from ..application.durable.called import Called
+    from ..clients.handle import Handle
+    from ..clients.requests import JobRequest
     from ..wire.frames.from_node import Assignment
     from .memory_node import MemoryNode
 
@@ -723,7 +723,7 @@ class FakeCluster:
 
     def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
         """The request with the metadata and keys that a real node would add."""
-        from ..durable.called import INHERITED
+        from ..application.durable.called import INHERITED
 
         view = self._get("jobs", str(caller.assignment.job_id)).json()
         merged = {

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..clients.transport import Response
 from ..errors import ValidationError
-from ..transport import Response
 from ..wire.answer_schema import misfit
 from ..wire.questions import AnswerRequest, QuestionView
 

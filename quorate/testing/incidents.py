@@ -20,7 +20,7 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     def test_mail_is_sent() -> None:
         check_incident("mail.incident")
     """
-    command = command_of("cluster.past", "run", os.fspath(file))
+    command = command_of("cluster.insight.replay", "run", os.fspath(file))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode and not done.stdout:
         raise ValueError(done.stderr.strip())

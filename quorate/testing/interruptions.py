@@ -12,14 +12,14 @@ import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from .. import payloads
-from ..attempts.failures import text_of, type_name
-from ..durable import names
-from ..durable.decisions import decision_of
-from ..durable.names import StepNameError
-from ..durable.results import StepRefused
-from ..durable.store import Said
-from ..durable.unawaited import NeverAwaited
+from ..application.attempts.failures import text_of, type_name
+from ..application.durable import names
+from ..application.durable.decisions import decision_of
+from ..application.durable.names import StepNameError
+from ..application.durable.results import StepRefused
+from ..application.durable.store import Said
+from ..application.durable.unawaited import NeverAwaited
+from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
 from .attempt import run_attempt
 from .memory_mailbox import MemoryMailbox
@@ -29,7 +29,7 @@ from .script import Diverged, Replay, Script
 from .stub import ContextStub, HasLeft, NotDurable
 
 if TYPE_CHECKING:
-    from ..tasks import Task
+    from ..application.tasks import Task
 
 STEPS_MAX = 5_000  # in all attempts; of a function that saves often only some are tried,
 INTERRUPTIONS_MIN = 20  # and so many at least

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from msgspec import Raw
 
-from .. import payloads
-from ..durable.store import Said
+from ..application.durable.store import Said
+from ..clients import payloads
 from ..wire.durable import MoveAnswer
 from ..wire.mailboxes import DEFAULT_TOPIC
 

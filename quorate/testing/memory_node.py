@@ -54,7 +54,7 @@ from cluster.plan import KEY_BUCKET_MS
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
-from ..transport import Response
+from ..clients.transport import Response
 from ..wire.frames.from_node import Assignment
 from .memory_loop import MemoryLoop
 from .simulation.node import MemoryHistory, RightClock

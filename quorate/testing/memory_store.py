@@ -11,10 +11,10 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from .. import payloads
-from ..durable import names
-from ..durable.names import Name
-from ..durable.store import Patience, Said, Store
+from ..application.durable import names
+from ..application.durable.names import Name
+from ..application.durable.store import Patience, Said, Store
+from ..clients import payloads
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
 from .memory_mailbox import MOVES, Mailbox, MemoryMailbox

@@ -18,7 +18,7 @@ from cluster.machine.durable.records import MailboxMove
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
 
-from ..durable.store import Said
+from ..application.durable.store import Said
 from ..wire.durable import Move, MoveAnswer
 from .memory_mailbox import Taken
 

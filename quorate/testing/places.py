@@ -14,10 +14,10 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from ..context import CURRENT
-from ..durable.idle import LIBRARIES, PACKAGE
-from ..durable.plain import waiting_thread
-from ..durable.step_threads import STEP
+from ..application.context import CURRENT
+from ..application.durable.idle import LIBRARIES, PACKAGE
+from ..application.durable.plain import waiting_thread
+from ..application.durable.step_threads import STEP
 
 ORIGIN_FRAMES = 12
 COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

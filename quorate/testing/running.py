@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
-from .. import payloads
-from ..attempts.endless import LOCK_OWNERS
-from ..attempts.failures import retry_after_ms, text_of, trace_of, type_name
-from ..context import CURRENT
-from ..durable.called import INHERITED, INHERITED_BY_DEFAULT
-from ..durable.names import _PARTS
-from ..durable.step_threads import STEP
+from ..application.attempts.failures import retry_after_ms, text_of, trace_of, type_name
+from ..application.context import CURRENT
+from ..application.durable.called import INHERITED, INHERITED_BY_DEFAULT
+from ..application.durable.names import _PARTS
+from ..application.durable.step_threads import STEP
+from ..clients import payloads
+from ..clients.endless import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
 from ..wire.parsing.payload import given
 from .attempt import run_alone
@@ -28,10 +28,10 @@ from .memory_store import MemoryStore
 from .stub import ContextStub, HasLeft
 
 if TYPE_CHECKING:
-    from ..durable.called import Called
-    from ..durable.store import Said
-    from ..requests import JobRequest
-    from ..tasks import Task
+    from ..application.durable.called import Called
+    from ..application.durable.store import Said
+    from ..application.tasks import Task
+    from ..clients.requests import JobRequest
     from ..wire.durable import MoveAnswer
     from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked

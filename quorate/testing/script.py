@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec import Raw
 
-from .. import payloads
-from ..durable import names
-from ..durable.decisions import decision_of
-from ..durable.function import Function
-from ..durable.names import Name
-from ..durable.recall import Recall
-from ..durable.step_threads import STEP
-from ..durable.tries import NO_OPTIONS, Options
+from ..application.durable import names
+from ..application.durable.decisions import decision_of
+from ..application.durable.function import Function
+from ..application.durable.names import Name
+from ..application.durable.recall import Recall
+from ..application.durable.step_threads import STEP
+from ..application.durable.tries import NO_OPTIONS, Options
+from ..clients import payloads
 from ..errors import PayloadInvalid
 from ..wire.answer_schema import misfit
 from ..wire.durable import StepView
 from .places import calling_place
 
 if TYPE_CHECKING:
-    from ..context import Context
-    from ..durable.store import Said
+    from ..application.context import Context
+    from ..application.durable.store import Said
     from ..wire.questions import Asked as Question
     from .memory_store import MemoryStore
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from ..context import Context, StopReason
-from ..durable.sending import DONE
+from ..application.context import Context, StopReason
+from ..application.durable.sending import DONE
 from .timers import first_timer
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection, Iterable
 
-    from ..durable.function import Function
+    from ..application.durable.function import Function
     from .memory_mailbox import MemoryMailbox
     from .memory_store import MemoryStore
     from .script import Script

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..durable import idle
+from ..application.durable import idle
 
 
 class Timer(NamedTuple):

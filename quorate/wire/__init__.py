@@ -21,8 +21,8 @@ Each noun has one module, named like its routes, with what its requests and answ
   makes the check of it and the schema. The server judges a body when it is decoded.
 * In `cluster/api`: `from quorate.wire import locks as wire`, `answer=wire.LockView`; answers are
   built by position where there may be thousands, and their times with `render.time_field`.
-* In `quorate/resources`: `payloads.encode(LockRequest(owner=owner))`. An older server refuses
-  fields that it does not know, so defaults are not sent. That is sure of `None`, `UNSET`, `False`,
+* In `quorate/clients/resources`: `payloads.encode(LockRequest(owner=owner))`. An older server
+  refuses unknown fields, so defaults are not sent. That is sure of `None`, `UNSET`, `False`,
   "" and empty lists: a field that comes later gets one of these. Where leaving a field out means
   that it stays as it is, its default is `UNSET`.
 """

@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from msgspec.structs import astuple
 
+from ..application.attempts.job_logging import keep_prints, keep_records
 from ..application.kinds import Kind
-from ..attempts.job_logging import keep_prints, keep_records
-from ..client import Client
-from ..connection.credentials import Credentials
-from ..connection.patience import RETRY_SECONDS
-from ..durations import Duration, to_seconds
+from ..clients.client import Client
+from ..clients.connection.credentials import Credentials
+from ..clients.connection.patience import RETRY_SECONDS
+from ..clients.durations import Duration, to_seconds
+from ..clients.large_outputs import LargeOutputs
+from ..clients.transport import node_list
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import Recycling
-from ..large_outputs import LargeOutputs
-from ..transport import node_list
 from ..wire.outgoing.addresses import AddressRules
 from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
@@ -61,7 +61,7 @@ from .time_limits import within
 from .watchdog import Watchdog
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
+    from ..application.app import Scheduler
     from ..executors.fork_server import ForkServer
     from .declarations import Declarer
 

@@ -15,12 +15,12 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from .. import extend
-from ..connection.credentials import Credentials
+from ..clients.connection.credentials import Credentials
 from ..executors import BUILT_IN, Executor, added_tasks
 from ..executors.engine_settings import ContainerRules, Engines, reached
 
 if TYPE_CHECKING:
-    from ..app import Scheduler
+    from ..application.app import Scheduler
     from . import Worker
 
 logger = logging.getLogger("quorate.worker")

@@ -7,9 +7,9 @@ import logging
 
 import msgspec
 
-from ..connection.credentials import Credentials
+from ..clients.connection.credentials import Credentials
+from ..clients.transport import Transport
 from ..errors import QuorateError
-from ..transport import Transport
 from ..wire.workers import UsedRequest
 from .frames import Key
 

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from .. import payloads
 from ..application.keyed import COMPUTED
+from ..clients import payloads
+from ..clients.requests import option_fields
 from ..errors import QuorateError, Unavailable
-from ..requests import option_fields
 from ..wire.parsing.job_fields import TaskOptions
 from ..wire.parsing.releases import RELEASE
 
 if TYPE_CHECKING:
-    from ..client import Client
-    from ..tasks import Task
+    from ..application.tasks import Task
+    from ..clients.client import Client
 
 logger = logging.getLogger("quorate.worker")
 

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 
-from ..attempts.failures import (
+from ..application.attempts.failures import (
     MESSAGE_CHARS_MAX,
     ToldError,
     is_postponed,
@@ -20,10 +20,10 @@ from ..attempts.failures import (
     trace_of,
     type_name,
 )
-from ..durable.unawaited import cause_of
+from ..application.durable.unawaited import cause_of
+from ..application.watchers import WATCHERS, Outcome, tell_ended, tell_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverBegun, ProcessCrashed
-from ..watchers import WATCHERS, Outcome, tell_ended, tell_failed
 from .frames import Key
 from .report_queue import ReportQueue
 from .running import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, Running

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from ..connection.addresses import Addresses
-from ..connection.credentials import is_refused
-from ..connection.member_discovery import read_view
+from ..clients.connection.addresses import Addresses
+from ..clients.connection.credentials import is_refused
+from ..clients.connection.member_discovery import read_view
 from .link import KeyRefused, LinkLost
 
 CONNECT_SECONDS = 3.0

@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterable, Mapping
 from contextvars import Context as Variables
 from typing import Any
 
-from ..attempts.failures import text_of
-from ..context import CROWD, WAITING_MAX, Context
-from ..durable.store import IN_THREAD, LOST, NoStore, Store
-from ..durable.sync_context import SyncContext
+from ..application.attempts.failures import text_of
+from ..application.context import CROWD, WAITING_MAX, Context
+from ..application.durable.store import IN_THREAD, LOST, NoStore, Store
+from ..application.durable.sync_context import SyncContext
 from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
 from .frames import Key

@@ -17,11 +17,11 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, cast
 
-from .. import payloads
-from ..attempts import forks
-from ..context import CURRENT, GetContext
+from ..application.attempts import forks
+from ..application.context import CURRENT, GetContext
+from ..application.watchers import WATCHERS
+from ..clients import payloads
 from ..executors.async_function import AsyncFunction
-from ..watchers import WATCHERS
 from ..wire.parsing.origins import split_origin
 from .common_task import CommonTask
 from .endings import Endings

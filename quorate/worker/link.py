@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from ..connection.credentials import Credentials
-from ..texts.masking import masked
+from ..clients.connection.credentials import Credentials
+from ..clients.texts.masking import masked
 from .report_queue import ReportQueue
 from .runner import Runner
 from .watchdog import Watchdog

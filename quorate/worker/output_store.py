@@ -6,12 +6,12 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from ..clients.job_threads import run_apart
+from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
+from ..clients.payloads import FilledPayload
+from ..clients.texts.masking import Mask
+from ..clients.views import read
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
-from ..executors.job_threads import run_apart
-from ..large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
-from ..payloads import FilledPayload
-from ..texts.masking import Mask
-from ..views import read
 from ..wire.parsing.origins import MARK as ORIGIN_MARK
 from ..wire.parsing.references import MARK as SECRET_MARK
 from ..wire.workers import OutputLimitAnswer

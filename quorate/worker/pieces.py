@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from msgspec import UNSET, Raw
 
-from ..durable.sending import ITEM_BYTES, Sending
+from ..application.durable.sending import ITEM_BYTES, Sending
 from ..errors import QuorateError, Unavailable
 from ..wire.frames import encode
 from ..wire.workers import PiecesAnswer, PiecesRequest

@@ -15,6 +15,9 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from ..clients.texts.masking import masked
+from ..clients.transport import Transport
+from ..clients.views import read
 from ..errors import (
     AccessDenied,
     Conflict,
@@ -25,9 +28,6 @@ from ..errors import (
     ValidationError,
     WorkerRefused,
 )
-from ..texts.masking import masked
-from ..transport import Transport
-from ..views import read
 from ..wire.frames.from_node import Assignment
 from ..wire.parsing.origins import with_origin
 from ..wire.parsing.payload import given

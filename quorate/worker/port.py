@@ -8,8 +8,8 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from ..context import CROWD, WAITING_MAX, Context
-from ..durable.sending import DONE, Sending
+from ..application.context import CROWD, WAITING_MAX, Context
+from ..application.durable.sending import DONE, Sending
 from .costs import CostReporter
 from .report_queue import ReportQueue
 

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from ..context import LOG_BYTES_MAX
-from ..texts import safe
-from ..texts.hidden_records import hide_in_records
-from ..texts.masking import Mask
+from ..application.context import LOG_BYTES_MAX
+from ..clients.texts import safe
+from ..clients.texts.hidden_records import hide_in_records
+from ..clients.texts.masking import Mask
 from ..wire.frames import encode
 from .checkpoints import AT_ONCE as CHECKPOINTS_AT_ONCE
 from .checkpoints import CheckpointOutbox

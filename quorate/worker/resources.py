@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from datetime import datetime, time
 
-from ..releases import own_release, require_release
+from ..clients.releases import own_release, require_release
 from ..wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, price_text, require_price
 from ..wire.parsing.releases import ANY, RELEASE, SAME
 

@@ -11,8 +11,8 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
 
+from ..application.tasks import NO_TIMEOUT_SECONDS
 from ..executors import Executor
-from ..tasks import NO_TIMEOUT_SECONDS
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.parsing.searching import any_has
 from .alarm import LoopAlarm

@@ -10,8 +10,8 @@ import threading
 
 import msgspec
 
-from ..attempts.job_logging import close_line
-from ..context import Context, Port, StopReason
+from ..application.attempts.job_logging import close_line
+from ..application.context import Context, Port, StopReason
 from ..executors import Executor
 from .frames import Key
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from ..connection.credentials import Credentials
+from ..clients.connection.credentials import Credentials
+from ..clients.payloads import FilledPayload
+from ..clients.texts.masking import Mask
+from ..clients.transport import Transport
+from ..clients.views import read
 from ..errors import NonRetryable, NotFound, QuorateError, RetryLater, Unavailable
-from ..payloads import FilledPayload
-from ..texts.masking import Mask
-from ..transport import Transport
-from ..views import read
 from ..wire.parsing import markers
 from ..wire.parsing.references import filled, named_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import Raw, Struct
 
-from ..attempts.failures import NO_MASK
-from ..texts.masking import Mask
+from ..application.attempts.failures import NO_MASK
+from ..clients.texts.masking import Mask
 from ..wire.durable import MoveAnswer, StepsAnswer
 from ..wire.frames import encode
 from ..wire.frames.from_node import Begun, Saved
@@ -22,7 +22,7 @@ from .frames import Key
 from .hold import Hold
 
 if TYPE_CHECKING:
-    from ..durable.store import Said
+    from ..application.durable.store import Said
     from .steps import StepLink, StepStore
 
 RESULT_BYTES_MAX = 64 << 10  # others would wait behind more

@@ -16,9 +16,11 @@ from contextvars import Context as Variables
 import msgspec
 from msgspec.structs import replace
 
-from ..attempts.failures import text_of
-from ..connection.credentials import Credentials
-from ..durable.store import Said, Store
+from ..application.attempts.failures import text_of
+from ..application.durable.store import Said, Store
+from ..clients.connection.credentials import Credentials
+from ..clients.transport import Transport
+from ..clients.views import read
 from ..errors import (
     AccessDenied,
     ClientClosed,
@@ -28,8 +30,6 @@ from ..errors import (
     RetryLater,
     Unavailable,
 )
-from ..transport import Transport
-from ..views import read
 from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
 from ..wire.jobs import JobView
 from .frames import Key

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Sequence
 
-from ..store_names import parse
+from ..clients.store_names import parse
 
 # `file` is named as in `StoredName`; a file and its marks have the same.
 SCHEMA = """

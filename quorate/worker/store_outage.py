@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import TypeVar
 
-from ..context import CURRENT
+from ..application.context import CURRENT
+from ..clients.job_threads import run_apart
 from ..errors import RetryLater, Unavailable
-from ..executors.job_threads import run_apart
 
 T = TypeVar("T")
 

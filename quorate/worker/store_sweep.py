@@ -21,12 +21,12 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from ..clients.job_threads import run_apart
+from ..clients.large_outputs import LargeOutputs
+from ..clients.resources.locks import Locks
+from ..clients.transport import Transport
+from ..clients.views import read
 from ..errors import Conflict, NotFound, QuorateError
-from ..executors.job_threads import run_apart
-from ..large_outputs import LargeOutputs
-from ..resources.locks import Locks
-from ..transport import Transport
-from ..views import read
 from ..wire.store import (
     FILES_MAX,
     JOBS_MAX,

@@ -12,9 +12,9 @@ import random
 import aiohttp
 import msgspec
 
-from ..connection.credentials import is_refused
+from ..clients.connection.credentials import is_refused
+from ..clients.texts.masking import masked
 from ..errors import WorkerRefused
-from ..texts.masking import masked
 from ..wire import frames
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import traces

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
-from ..context import CURRENT
+from ..application.context import CURRENT
 from .running import Running
 from .watchdog_process import CALL, CALLS_MAX, NAME_BYTES
 

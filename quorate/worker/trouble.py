@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 
-from ..texts.masking import masked
+from ..clients.texts.masking import masked
 
 logger = logging.getLogger("quorate.worker")
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from cluster.actors.forecast.arrivals import HOUR, STEP_MS
-from cluster.actors.forecast.forecasts import Past
 from cluster.history.totals import DAY_MS, Key, Stored, Total, spread_of
+from cluster.insight.forecast.arrivals import HOUR, STEP_MS
+from cluster.insight.forecast.forecasts import Past
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     Batch,

@@ -8,14 +8,14 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
-from cluster.actors.forecast import telling
-from cluster.actors.forecast.arrivals import HOUR
-from cluster.actors.forecast.crowds import KEYS_MAX
-from cluster.actors.forecast.forecasts import Question, forecast
-from cluster.actors.forecast.telling import Told
-from cluster.actors.forecast.usual import Usual
-from cluster.actors.forecast.workforce import Wanted
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.insight.forecast import telling
+from cluster.insight.forecast.arrivals import HOUR
+from cluster.insight.forecast.crowds import KEYS_MAX
+from cluster.insight.forecast.forecasts import Question, forecast
+from cluster.insight.forecast.telling import Told
+from cluster.insight.forecast.usual import Usual
+from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.commands import (
     JobGroup,
     PutSchedule,

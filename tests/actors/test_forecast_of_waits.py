@@ -9,15 +9,15 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.actors.forecast import offspring
-from cluster.actors.forecast.awaiting import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
-from cluster.actors.forecast.forecasts import Question, forecast, read_past
-from cluster.actors.forecast.offspring import live_runs, maker_of
-from cluster.actors.forecast.telling import RunTold
-from cluster.actors.forecast.workforce import ANYBODY, Viewer, Wanted
 from cluster.history.ended import Ended
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.insight.forecast import offspring
+from cluster.insight.forecast.awaiting import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
+from cluster.insight.forecast.forecasts import Question, forecast, read_past
+from cluster.insight.forecast.offspring import live_runs, maker_of
+from cluster.insight.forecast.telling import RunTold
+from cluster.insight.forecast.workforce import ANYBODY, Viewer, Wanted
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,

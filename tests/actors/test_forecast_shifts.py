@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 
-from cluster.actors.forecast.forecasts import Past, Question, forecast
-from cluster.actors.forecast.shifts import Shifts
-from cluster.actors.forecast.workforce import Wanted
 from cluster.history import crews
 from cluster.history.crews import Count, PastCrews
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS
+from cluster.insight.forecast.forecasts import Past, Question, forecast
+from cluster.insight.forecast.shifts import Shifts
+from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.commands import RemoveWorker
 
 ALL = ("*",)

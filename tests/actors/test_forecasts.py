@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.actors.forecast import forecasts
-from cluster.actors.forecast.forecasts import ForecastError, Forecasts, Past, Question
-from cluster.actors.forecast.telling import Told
 from cluster.history import History
+from cluster.insight.forecast import forecasts
+from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Past, Question
+from cluster.insight.forecast.telling import Told
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

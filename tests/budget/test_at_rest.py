@@ -14,7 +14,7 @@ LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
-    *("cluster.actors.forecast", "cluster.api.table", "cluster.backup.bundle"),
+    *("cluster.insight.forecast", "cluster.api.table", "cluster.backup.bundle"),
     "quorate.wire.outgoing.mail",
 }
 LAZY_IN_WORKERS = {
@@ -25,12 +25,12 @@ LAZY_IN_WORKERS = {
         "prometheus_client",
         "sqlite3",
         "tarfile",
-        "quorate.app",
-        "quorate.drill",
+        "quorate.application.app",
+        "quorate.contrib.drill",
         "quorate.executors.process_function",
         "quorate.testing",
     ),
-    *(f"quorate.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
+    *(f"quorate.clients.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
 # Modules of our own, each some 30 KiB. Before one more is loaded by everybody: who needs it?
 NODE_MODULES_MAX, WORKER_MODULES_MAX = 656, 204

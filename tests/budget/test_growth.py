@@ -13,8 +13,8 @@ from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from steps import Steps
 
 from bench import growth
-from cluster.actors.forecast.forecasts import Question, forecast
 from cluster.history.totals import HOUR_MS
+from cluster.insight.forecast.forecasts import Question, forecast
 from cluster.machine.jobs.keys.table import KeyColumns
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit

@@ -24,7 +24,12 @@ ROUNDS = 30
 ROUNDS_IN_STEPS = 6
 SUBMITTED = 20
 CLIENT = (
-    *("quorate/client", "quorate/batching", "quorate/transport", "quorate/connection"),
+    *(
+        "quorate/clients/client",
+        "quorate/clients/batching",
+        "quorate/clients/transport",
+        "quorate/clients/connection",
+    ),
     "aiohttp/client",
 )
 

@@ -17,8 +17,8 @@ from steps import Steps
 from test_budgets import overruns
 
 from quorate import Scheduler
+from quorate.clients.job_threads import JobThreads
 from quorate.executors import Tools, executors_for
-from quorate.executors.job_threads import JobThreads
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import job_tasks, runner
 from quorate.worker.report_queue import ReportQueue
@@ -27,7 +27,13 @@ from quorate.worker.thread_calls import ThreadCalls
 
 GROUP = 4
 ROUNDS = 10
-WORKER = ("quorate/worker/", "quorate/executors/", "quorate/application/", "quorate/payloads")
+WORKER = (
+    "quorate/worker/",
+    "quorate/executors/",
+    "quorate/clients/job_threads",
+    "quorate/application/",
+    "quorate/clients/payloads",
+)
 PAYLOAD = b'{"order":7,"email":"ann@example.org","items":[{"sku":"s1","n":2}]}'
 app = Scheduler("http://127.0.0.1:1")
 

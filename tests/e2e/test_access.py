@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from quorate.resources.access import Quotas
+from quorate.clients.resources.access import Quotas
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 

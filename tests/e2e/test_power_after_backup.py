@@ -15,7 +15,7 @@ from chaos.live.power.library import NoRecorderError, recorder
 from chaos.live.power.oplog import OperationLog
 from chaos.live.processes import Child, LocalCluster, loopback_places
 from quorate import Client, JobRequest
-from quorate.resources.backups import check
+from quorate.clients.resources.backups import check
 from tests.e2e.conftest import FLAGS, TASKS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]

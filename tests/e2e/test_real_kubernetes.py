@@ -20,12 +20,12 @@ import pytest
 
 from chaos.live.kubernetes.__main__ import kubectl
 from quorate import RetryLater, attached
-from quorate.delegation import base
-from quorate.delegation.kubernetes.api import KubernetesApi
-from quorate.delegation.kubernetes.credentials import find_access
-from quorate.delegation.kubernetes.engine import SUSPENDED, KubernetesEngine
-from quorate.delegation.kubernetes.spec import KubernetesPayload
-from quorate.delegation.transcript import GAP_NOTICE
+from quorate.contrib.engines import base
+from quorate.contrib.engines.kubernetes.api import KubernetesApi
+from quorate.contrib.engines.kubernetes.credentials import find_access
+from quorate.contrib.engines.kubernetes.engine import SUSPENDED, KubernetesEngine
+from quorate.contrib.engines.kubernetes.spec import KubernetesPayload
+from quorate.contrib.engines.transcript import GAP_NOTICE
 from quorate.testing import ContextStub
 
 NAMESPACE = os.environ.get("QUORATE_TEST_NAMESPACE", "")

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from quorate.views import JobView
+from quorate.clients.views import JobView
 from tests.e2e.conftest import quorate
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from quorate.resources.workflows import Run
+from quorate.clients.resources.workflows import Run
 from tests.e2e.conftest import FLAGS
 from tests.e2e.flows import order, parcel, thumbnails
 

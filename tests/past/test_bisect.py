@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from past_rig import START_MS, keep, limited, signed, submitted
 
+from cluster.insight.replay.__main__ import main
+from cluster.insight.replay.bisect import SUSPECTS
 from cluster.machine.access.own_tasks import named
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
@@ -20,12 +22,10 @@ from cluster.machine.schedules.commands import PutSchedule, TriggerSchedule
 from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from cluster.past.__main__ import main
-from cluster.past.bisect import SUSPECTS
 from cluster.plan import Plan, Trigger
 from quorate.cli import main as command_line
 from quorate.cli.past import show_bisect
-from quorate.client import Client
+from quorate.clients.client import Client
 from quorate.testing import local_node
 from quorate.wire.parsing.releases import RELEASE
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from past_rig import START_MS, submitted
 
+from cluster.insight.replay.conditions import ConditionError, parse_condition
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
 from cluster.machine.levels import RELAYS
 from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import EVERY, SetControl
 from cluster.machine.state import State
-from cluster.past.conditions import ConditionError, parse_condition
 
 
 def state_with(*commands: object, seconds: int = 0) -> State:

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from test_incident import content
 
-from cluster.past.__main__ import main
+from cluster.insight.replay.__main__ import main
 from quorate import Context, Scheduler, Worker
-from quorate.client import Client
+from quorate.clients.client import Client
 from quorate.testing import local_node
 
 WORD = "zebrafinch"

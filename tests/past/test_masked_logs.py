@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from cluster.insight.replay.incident import Shadow
+from cluster.insight.replay.masking import Masks
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
-from cluster.past.incident import Shadow
-from cluster.past.masking import Masks
 
 GOLDEN = Path(__file__).parents[1] / "machine" / "golden"
 

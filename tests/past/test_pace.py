@@ -8,8 +8,8 @@ import sys
 import pytest
 from past_rig import limited
 
+from cluster.insight.replay import pace
 from cluster.machine.commands import Batch, encode_batch
-from cluster.past import pace
 
 
 class Terminal(io.StringIO):

@@ -17,6 +17,9 @@ from msgspec.structs import replace
 from past_rig import keep, limited, submitted
 
 from cluster.backup.logs import read_entries
+from cluster.insight.replay.__main__ import main
+from cluster.insight.replay.record import open_record
+from cluster.insight.replay.rehearsal import rehearse
 from cluster.machine.apply import Strictness
 from cluster.machine.base.registry import REDUCERS
 from cluster.machine.commands import SetLimit, SubmitJobs
@@ -24,15 +27,12 @@ from cluster.machine.effects import Effects
 from cluster.machine.limits.table import set_limit
 from cluster.machine.results import Rejected, Result
 from cluster.machine.state import State
-from cluster.past.__main__ import main
-from cluster.past.record import open_record
-from cluster.past.rehearsal import rehearse
 from quorate.cli import main as quorate
 from quorate.cli import rehearsal
 from quorate.cli.following import follow
-from quorate.client import Client
+from quorate.clients.client import Client
+from quorate.clients.resources.backups import Backups
 from quorate.errors import Conflict
-from quorate.resources.backups import Backups
 from quorate.testing import local_node
 from quorate.wire.kept_log import MAGIC, record
 from tests.backup.backup_rig import write_backup

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from quorate.celery import Celery, shared_task
-from quorate.celery.exceptions import SoftTimeLimitExceeded
 from quorate.celery.schedules import crontab
-from quorate.celery.signals import task_failure
+from quorate.contrib.celery.exceptions import SoftTimeLimitExceeded
+from quorate.contrib.celery.signals import task_failure
 
 app = Celery("project", broker="redis://localhost/0")
 app.conf.update(

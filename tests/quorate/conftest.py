@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture(autouse=True)
 def only_own_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests count requests: clients follow the members only where that is looked at."""
-    monkeypatch.setattr("quorate.connection.member_discovery.FIRST_SECONDS", 1e6)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 1e6)
 
 
 @pytest.fixture(scope="session")

@@ -1,5 +1,5 @@
 """Writes what type checkers see of `SyncClient` and `SyncContext`, from their async twins:
-`quorate/sync_types.pyi` and `quorate/durable/plain_calls.pyi`.
+`quorate/clients/sync_types.pyi` and `quorate/application/durable/plain_calls.pyi`.
 
 python tests/quorate/make_sync_types.py        # after a change of what `Client` or `Context` offers
 """
@@ -13,15 +13,15 @@ from pathlib import Path
 from types import MappingProxyType
 
 ROOT = Path(__file__).parents[2]
-TARGET = ROOT / "quorate/sync_types.pyi"
-CALLS = ROOT / "quorate/durable/calls.py"
+TARGET = ROOT / "quorate/clients/sync_types.pyi"
+CALLS = ROOT / "quorate/application/durable/calls.py"
 PLAIN_CALLS = CALLS.with_name("plain_calls.pyi")
 BUILT_IN = {"str", "int", "float", "bool", "bytes", "dict", "list", "tuple", "type", "object"}
 REPLACED = {"AsyncIterator": "Iterator", "Handle": "SyncHandle", "Run": "SyncRun"}
 HOMES = {
     "Iterator": "collections.abc",
-    "SyncHandle": "quorate.sync",
-    "SyncRun": "quorate.sync",
+    "SyncHandle": "quorate.clients.sync",
+    "SyncRun": "quorate.clients.sync",
     "builtins": "",
 }
 METHODS = {"list", "set"}
@@ -187,7 +187,7 @@ def resources(client: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 def text() -> str:
     """The whole file."""
-    client = Source("quorate.client")
+    client = Source("quorate.clients.client")
     needed: dict[str, set[str]] = {"typing": {"Any"}}
     classes: list[str] = []
 

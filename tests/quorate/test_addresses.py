@@ -8,7 +8,7 @@ import ssl
 import pytest
 
 from quorate import Client
-from quorate.connection.addresses import MEMBERS_MAX, Addresses
+from quorate.clients.connection.addresses import MEMBERS_MAX, Addresses
 from quorate.errors import Unavailable
 
 A, B, C, D = (f"http://10.0.0.{n}:8000" for n in range(1, 5))

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from msgspec import Meta
 
-from quorate.durable.questions import _schema_of
+from quorate.application.durable.questions import _schema_of
 from quorate.wire.answer_schema import Misfit, misfit, unknown_part
 
 

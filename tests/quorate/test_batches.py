@@ -10,8 +10,8 @@ from typing import Any, Literal
 import pytest
 
 from quorate import Batch, JobFailed, Scheduler, Worker
+from quorate.clients.requests import JobRequest
 from quorate.errors import PayloadInvalid, TaskDefinitionError
-from quorate.requests import JobRequest
 from quorate.testing import local_node, run_task
 from quorate.wire import jobs
 

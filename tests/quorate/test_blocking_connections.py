@@ -20,8 +20,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate import ClientClosed, OutcomeUnknown, PayloadTooLarge, SyncClient, Unavailable, waiting
-from quorate.connection import http1
+from quorate import ClientClosed, OutcomeUnknown, PayloadTooLarge, SyncClient, Unavailable
+from quorate.clients import waiting
+from quorate.clients.connection import http1
 from quorate.testing import local_node
 
 ROOT = Path(__file__).parents[2]
@@ -228,7 +229,7 @@ def test_resources_use_asyncio_only_on_a_loop() -> None:
     """A blocking call has no event loop until it awaits `on_loop()`."""
     only_on_a_loop = {"locks.py", "events.py"}  # Locks and streams use `LoopThread.run`.
     uses_loop = re.compile(r"asyncio\.[a-z]|\.session\(\)")
-    for file in (ROOT / "quorate" / "resources").glob("*.py"):
+    for file in (ROOT / "quorate" / "clients" / "resources").glob("*.py"):
         text = file.read_text(encoding="utf-8")
         if file.name not in only_on_a_loop:
             assert "on_loop()" in text or not uses_loop.search(text), file.name
@@ -259,8 +260,10 @@ async def test_tls_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
             for size in (1, 200_000, 1):
                 assert client.submit("t", "x" * size).job().payload == "x" * size
 
-    monkeypatch.setattr("quorate.transport.default_seconds", lambda: 2.0)
-    monkeypatch.setattr("quorate.transport._pause_seconds", lambda *_: 2.0)  # One try is enough.
+    monkeypatch.setattr("quorate.clients.transport.default_seconds", lambda: 2.0)
+    monkeypatch.setattr(
+        "quorate.clients.transport._pause_seconds", lambda *_: 2.0
+    )  # One try is enough.
     async with local_node(http_tls_cert=tmp_path / "crt", http_tls_key=tmp_path / "key") as url:
         await asyncio.to_thread(use, url)
 

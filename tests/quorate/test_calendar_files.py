@@ -9,7 +9,7 @@ import pytest
 from test_cli import Ended, run
 
 from quorate import Client
-from quorate.calendar_files import CalendarRefused, Wanted, read_calendar
+from quorate.cli.calendar_files import CalendarRefused, Wanted, read_calendar
 from quorate.testing import local_node
 
 pytest.importorskip("recurring_ical_events", reason="what reads ICS files is not installed")

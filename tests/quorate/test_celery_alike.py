@@ -236,7 +236,7 @@ ROUTES: list[Any] = [
 def test_tasks_go_to_the_same_queues(routes: Any) -> None:
     theirs = pytest.importorskip("celery")
     from quorate.celery import Celery
-    from quorate.celery.routes import route_of
+    from quorate.contrib.celery.routes import route_of
 
     apps = [made(set_as_current=False, task_routes=routes) for made in (theirs.Celery, Celery)]
     for name, queue in (("shop.mail.send", "mail"), ("shop.pay", "shop"), ("other", None)):
@@ -298,9 +298,9 @@ def test_a_crontab_means_the_same_times(fields: dict[str, Any]) -> None:
 
 def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
     from quorate.celery import Celery, shared_task
-    from quorate.celery.exceptions import ImproperlyConfigured
     from quorate.celery.schedules import solar
-    from quorate.celery.signals import task_unknown
+    from quorate.contrib.celery.exceptions import ImproperlyConfigured
+    from quorate.contrib.celery.signals import task_unknown
 
     app = Celery("other", set_as_current=False)
 
@@ -340,7 +340,7 @@ import quorate.celery
 
 assert Queue("mail", routing_key="mail.#").name == "mail"
 assert Celery is quorate.celery.Celery and Task is quorate.celery.Task
-assert quorate.celery.__spec__.name == "quorate.celery"
+assert quorate.celery.__spec__.name == quorate.celery.__name__
 try:
     import celery.contrib.abortable
 except ModuleNotFoundError as error:

@@ -22,10 +22,10 @@ import pytest
 
 from quorate import Client, PayloadTooLarge, RetryLater, Worker
 from quorate.celery import Celery, chain, chord, execution, group
-from quorate.celery.app import current_application
-from quorate.celery.exceptions import TimeLimitExceeded
-from quorate.celery.worker import equip
-from quorate.sync import LoopThread
+from quorate.clients.sync import LoopThread
+from quorate.contrib.celery.app import current_application
+from quorate.contrib.celery.exceptions import TimeLimitExceeded
+from quorate.contrib.celery.worker import equip
 from quorate.testing import SubmittedJobs, eager, local_node
 
 SECONDS = programs.SECONDS

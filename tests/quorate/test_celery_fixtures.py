@@ -13,13 +13,13 @@ import pytest
 
 from quorate.application.worker_defaults import WorkerFlags
 from quorate.celery import Celery, chain, signals
-from quorate.celery.exceptions import EncodeError, ImproperlyConfigured
-from quorate.celery.kombu.serialization import REGISTERED
-from quorate.celery.routes import priority_of
 from quorate.celery.schedules import BaseSchedule, crontab, is_custom, schedule
-from quorate.celery.serialization import decode, encode
-from quorate.celery.utils.time import remaining
-from quorate.celery.worker import equip
+from quorate.contrib.celery.exceptions import EncodeError, ImproperlyConfigured
+from quorate.contrib.celery.kombu.serialization import REGISTERED
+from quorate.contrib.celery.routes import priority_of
+from quorate.contrib.celery.serialization import decode, encode
+from quorate.contrib.celery.utils.time import remaining
+from quorate.contrib.celery.worker import equip
 from quorate.testing import SubmittedJobs, eager
 
 

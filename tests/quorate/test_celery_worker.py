@@ -17,8 +17,13 @@ import pytest
 
 from quorate import NotFound
 from quorate.celery import chain, chord, group
-from quorate.celery.exceptions import ChordError, TaskRevokedError, TimeoutError, WorkerLostError
-from quorate.celery.result import AsyncResult
+from quorate.contrib.celery.exceptions import (
+    ChordError,
+    TaskRevokedError,
+    TimeoutError,
+    WorkerLostError,
+)
+from quorate.contrib.celery.result import AsyncResult
 
 pytestmark = pytest.mark.e2e
 SECONDS = 60  # that nothing needs

@@ -29,10 +29,10 @@ from quorate import (
     Unavailable,
     ValidationError,
 )
+from quorate.clients.requests import job_request
+from quorate.clients.transport import Response
+from quorate.clients.views import JobView, Page, read
 from quorate.errors import error_from_problem
-from quorate.requests import job_request
-from quorate.transport import Response
-from quorate.views import JobView, Page, read
 
 
 def batch_sizes(fake: FakeCluster) -> list[int]:
@@ -174,7 +174,7 @@ async def test_a_silent_leader_is_avoided_for_longer_each_time(
 ) -> None:
     """Each new attempt costs all callers a timeout."""
     now_s = 1_000.0
-    monkeypatch.setattr("quorate.transport.time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr("quorate.clients.transport.time", SimpleNamespace(monotonic=lambda: now_s))
     async with Client(fake.urls) as client:
         await fake.nodes[0].stop()
         failed_at = []

@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorate import AccessDenied, Client
-from quorate.connection.credentials import Credentials
+from quorate.clients.connection.credentials import Credentials
 
 KEY = "qrt_k1_" + "0" * 64
 
@@ -41,7 +41,7 @@ def test_a_file_is_read_again_when_it_changes(
     file = tmp_path / "key"
     file.write_text("old")
     monkeypatch.setenv("QUORATE_KEY_FILE", str(file))
-    monkeypatch.setattr("quorate.connection.credentials.LOOK_SECONDS", -1.0)
+    monkeypatch.setattr("quorate.clients.connection.credentials.LOOK_SECONDS", -1.0)
     credentials = Credentials()
     file.write_text("")
     assert credentials.key() == "old"  # half written

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate import waiting
-from quorate.views import ItemResult, JobView
+from quorate.clients import waiting
+from quorate.clients.views import ItemResult, JobView
 
 
 class Cluster:

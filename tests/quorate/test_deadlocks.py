@@ -19,18 +19,18 @@ from quorate import (
     TooManyWaiting,
     ValidationError,
     Worker,
-    context,
 )
-from quorate.attempts import endless
-from quorate.resources.workflows import Run
+from quorate.application import context
+from quorate.clients import endless
+from quorate.clients.resources.workflows import Run
+from quorate.clients.transport import Transport
 from quorate.testing import ContextStub, local_node
-from quorate.transport import Transport
 from quorate.wire.workers import WaitsRequest
 
 
 @pytest.fixture
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
-    monkeypatch.setattr("quorate.attempts.endless.FIRST_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.clients.endless.FIRST_SECONDS", 0.05)
     async with local_node() as url:
         scheduler = Scheduler(url, retry_seconds=10)
         yield scheduler

@@ -15,10 +15,11 @@ from typing import Any, cast
 import pytest
 
 from quorate import Client
-from quorate.cli import drill, main
-from quorate.drill import engine
-from quorate.drill.report import FAIL, PASS, Report
-from quorate.drill.scene import Options, Scene
+from quorate.cli import main
+from quorate.contrib.drill import cli as drill
+from quorate.contrib.drill import engine
+from quorate.contrib.drill.report import FAIL, PASS, Report
+from quorate.contrib.drill.scene import Options, Scene
 
 Began = Callable[[Scene], None]
 

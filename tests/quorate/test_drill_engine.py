@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 import pytest
 
 from quorate import Client, Conflict, JobRequest
-from quorate.drill import cleaning
-from quorate.drill.announcement import TAG, announce, end_all, standing
-from quorate.drill.criteria import holds
-from quorate.drill.engine import run
-from quorate.drill.report import ABORTED, FAIL, PASS, Report
-from quorate.drill.scene import Options, Scene
-from quorate.drill.script import Script
-from quorate.drill.step import DrillError, Step
+from quorate.contrib.drill import cleaning
+from quorate.contrib.drill.announcement import TAG, announce, end_all, standing
+from quorate.contrib.drill.criteria import holds
+from quorate.contrib.drill.engine import run
+from quorate.contrib.drill.report import ABORTED, FAIL, PASS, Report
+from quorate.contrib.drill.scene import Options, Scene
+from quorate.contrib.drill.script import Script
+from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 
 

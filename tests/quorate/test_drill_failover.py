@@ -13,15 +13,15 @@ import pytest
 
 from quorate import Client, Unavailable
 from quorate.cli import main
-from quorate.drill import command, failover
-from quorate.drill.command import Command, parse
-from quorate.drill.crew import Crew
-from quorate.drill.failover import Failover, check_majority
-from quorate.drill.journal import Run
-from quorate.drill.load import longest_gap
-from quorate.drill.report import Report
-from quorate.drill.scene import Options, Scene
-from quorate.drill.step import DrillError
+from quorate.contrib.drill import command, failover
+from quorate.contrib.drill.command import Command, parse
+from quorate.contrib.drill.crew import Crew
+from quorate.contrib.drill.failover import Failover, check_majority
+from quorate.contrib.drill.journal import Run
+from quorate.contrib.drill.load import longest_gap
+from quorate.contrib.drill.report import Report
+from quorate.contrib.drill.scene import Options, Scene
+from quorate.contrib.drill.step import DrillError
 
 
 class Cluster:

@@ -10,13 +10,22 @@ from typing import Any
 import pytest
 
 from quorate.cli import main
-from quorate.drill import books, compare, criteria
-from quorate.drill.criteria import Criterion
-from quorate.drill.jobs import Counts
-from quorate.drill.load import longest_gap
-from quorate.drill.region import freeze, newest_backup
-from quorate.drill.report import ABORTED, FAIL, PASS, Report, StepRecord, markdown, verdict, write
-from quorate.drill.step import DrillError
+from quorate.contrib.drill import books, compare, criteria
+from quorate.contrib.drill.criteria import Criterion
+from quorate.contrib.drill.jobs import Counts
+from quorate.contrib.drill.load import longest_gap
+from quorate.contrib.drill.region import freeze, newest_backup
+from quorate.contrib.drill.report import (
+    ABORTED,
+    FAIL,
+    PASS,
+    Report,
+    StepRecord,
+    markdown,
+    verdict,
+    write,
+)
+from quorate.contrib.drill.step import DrillError
 
 
 def job(status: str = "pending", **fields: Any) -> dict[str, Any]:

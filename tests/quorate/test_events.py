@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorate import Context, NotFound, Scheduler, Worker
-from quorate.resources.events import _Told
+from quorate.clients.resources.events import _Told
 from quorate.testing import local_node
 from quorate.wire.parsing.growing import added
 

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import Client
-from quorate.connection import fast_connection, http1
-from quorate.requests import JobRequest
+from quorate.clients.connection import fast_connection, http1
+from quorate.clients.requests import JobRequest
 
 ACCEPTED = b'{"ids":["1"],"errors":[]}'
 LENGTH = b"Content-Length: %d\r\n" % len(ACCEPTED)

@@ -13,9 +13,9 @@ from typing import Any, Literal
 import pytest
 
 from quorate import Context, RetryLater, Scheduler, Worker
-from quorate.attempts.failures import retry_after_ms
-from quorate.attempts.steps import CheckpointTooLarge
-from quorate.durations import Duration
+from quorate.application.attempts.failures import retry_after_ms
+from quorate.application.attempts.steps import CheckpointTooLarge
+from quorate.clients.durations import Duration
 from quorate.errors import PayloadInvalid
 from quorate.testing import ContextStub, local_node
 

@@ -19,8 +19,8 @@ from quorate.worker.trouble import Trouble
 @pytest.fixture
 async def following(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
     """A client that was given the first of three nodes."""
-    monkeypatch.setattr("quorate.connection.member_discovery.FIRST_SECONDS", 0.0)
-    monkeypatch.setattr("quorate.connection.member_discovery.PAUSE_FIRST_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 0.01)
     async with Client(fake.urls[0], retry_seconds=20) as client:
         yield client
 
@@ -57,8 +57,8 @@ async def test_a_node_that_cannot_tell_is_followed_by_another_at_once(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others may be replaced within seconds, too."""
-    monkeypatch.setattr("quorate.connection.member_discovery.FIRST_SECONDS", 0.0)
-    monkeypatch.setattr("quorate.connection.member_discovery.PAUSE_FIRST_SECONDS", 600.0)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 600.0)
     await fake.name(named(fake, 1, 2, 3))
     await fake.nodes[0].stop()
     await fake.nodes[1].stop()
@@ -104,7 +104,7 @@ async def test_an_address_where_another_node_answers_is_not_used(
 async def test_a_client_that_shall_ask_certain_nodes_asks_no_others(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.connection.member_discovery.FIRST_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
     await fake.name(named(fake, 1, 2))
     async with Client(fake.urls[0], retry_seconds=0.1, follow_members=False) as client:
         await client.stats()
@@ -144,7 +144,7 @@ async def test_a_worker_finds_members_that_it_was_not_given(
 async def test_a_worker_that_polls_finds_them_too(
     fake: FakeCluster, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.connection.member_discovery.FIRST_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
     first = fake.nodes[0]
     nodes, fake.nodes = fake.nodes, [first]
     await start_worker(protocol="poll")

@@ -26,7 +26,8 @@ from django.utils.functional import SimpleLazyObject, lazystr
 from django.utils.safestring import mark_safe
 from starlette.datastructures import URL, FormData, QueryParams
 
-from quorate import Context, PayloadInvalid, Scheduler, Task, payloads
+from quorate import Context, PayloadInvalid, Scheduler, Task
+from quorate.clients import payloads
 from quorate.testing import eager, run_task
 
 

@@ -20,11 +20,12 @@ import pytest
 from msgspec import Raw
 
 from cluster.api.workers import frames
-from quorate import Client, Context, JobRequest, Scheduler, Worker, watchers
+from quorate import Client, Context, JobRequest, Scheduler, Worker
+from quorate.application import watchers
+from quorate.clients.texts.hidden_records import hide_in, hide_in_records
+from quorate.clients.texts.masking import Mask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
-from quorate.texts.hidden_records import hide_in, hide_in_records
-from quorate.texts.masking import Mask
 from quorate.wire.frames.from_node import Assignment, Like
 from quorate.wire.parsing.origins import split_origin, with_origin
 

@@ -14,8 +14,8 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Context, Scheduler
-from quorate.texts import print_any_text
-from quorate.texts.log_lines import JsonLines
+from quorate.clients.texts import print_any_text
+from quorate.clients.texts.log_lines import JsonLines
 
 app_log = logging.getLogger("shop.mail")
 

@@ -27,16 +27,16 @@ from quorate import (
     Unavailable,
     Worker,
 )
-from quorate.large_outputs import (
+from quorate.clients.large_outputs import (
     STORED_BYTES_MAX,
     LargeOutputs,
     OutputElsewhere,
     OutputMissing,
     OutputRefused,
 )
-from quorate.payloads import decoder_for
-from quorate.resources.workflows import ItemCounts
-from quorate.sync import SyncClient
+from quorate.clients.payloads import decoder_for
+from quorate.clients.resources.workflows import ItemCounts
+from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
 from quorate.worker.store_outage import StoreOutage
 

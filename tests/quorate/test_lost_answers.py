@@ -10,8 +10,8 @@ import pytest
 
 from quorate import Client, Conflict, NotFound, OutcomeUnknown, Unavailable
 from quorate.cli import main
+from quorate.clients.transport import Response, Transport, _Failure
 from quorate.testing import local_node
-from quorate.transport import Response, Transport, _Failure
 
 STEPS = [{"id": "a", "name": "t"}]
 

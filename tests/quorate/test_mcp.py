@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quorate import Client
-from quorate.cli.mcp_tools import TOOLS
+from quorate.contrib.mcp.mcp_tools import TOOLS
 from quorate.testing import local_node
 
 mcp = pytest.importorskip("mcp")

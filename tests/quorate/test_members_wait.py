@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from quorate.clients.resources import members
+from quorate.clients.resources.members import Members
+from quorate.clients.views import MemberView
 from quorate.errors import NotCaughtUp
-from quorate.resources import members
-from quorate.resources.members import Members
-from quorate.views import MemberView
 
 
 class Told(Members):

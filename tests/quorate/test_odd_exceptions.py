@@ -9,8 +9,8 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Scheduler
-from quorate.attempts.failures import EXCEPTIONS_MAX, RECORD_CHARS_MAX, short_traceback
-from quorate.context import LOG_BYTES_MAX
+from quorate.application.attempts.failures import EXCEPTIONS_MAX, RECORD_CHARS_MAX, short_traceback
+from quorate.application.context import LOG_BYTES_MAX
 
 
 class Coded(Exception):

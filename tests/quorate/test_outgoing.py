@@ -18,9 +18,9 @@ from aiohttp import web
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from quorate import Worker
+from quorate.clients.payloads import FilledPayload
 from quorate.executors import Tools
 from quorate.executors.http import Http, HttpRefused
-from quorate.payloads import FilledPayload
 from quorate.testing import ContextStub
 from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 

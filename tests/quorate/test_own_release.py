@@ -6,10 +6,11 @@ import logging
 
 import pytest
 
-from quorate import Scheduler, releases
+from quorate import Scheduler
+from quorate.clients import releases
+from quorate.clients.requests import JobRequest
+from quorate.clients.schedule_options import schedule_fields
 from quorate.errors import TaskDefinitionError
-from quorate.requests import JobRequest
-from quorate.schedule_options import schedule_fields
 from quorate.wire.parsing.releases import RELEASE
 from quorate.worker import Worker
 

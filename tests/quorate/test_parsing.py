@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.durations import to_rfc3339, to_seconds
+from quorate.clients.durations import to_rfc3339, to_seconds
 from quorate.wire.parsing.sizes import parse_size
 from quorate.wire.parsing.switches import parse_switch
 from quorate.wire.parsing.text import decode_text

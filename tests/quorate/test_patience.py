@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.forecast.forecasts import TIME_S
 from cluster.api.table import TABLE
+from cluster.insight.forecast.forecasts import TIME_S
 from quorate.cli import main
-from quorate.client import Client
+from quorate.clients.client import Client
+from quorate.clients.resources.base import MANY_SECONDS
+from quorate.clients.transport import Transport
 from quorate.errors import OutcomeUnknown, Unavailable
-from quorate.resources.base import MANY_SECONDS
-from quorate.transport import Transport
 
 MANY = (
     *("/v1/jobs/cancel", "/v1/jobs/retry", "/v1/queues/{name}/purge"),

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.actors.workers import pieces
 from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
-from quorate.durable import sending
+from quorate.application.durable import sending
 from quorate.testing import local_node
 
 app = Scheduler()

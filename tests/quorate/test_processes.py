@@ -17,7 +17,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Scheduler
-from quorate.context import Context
+from quorate.application.context import Context
 from quorate.errors import TaskDefinitionError
 from quorate.executors import Tools, executors_for
 from quorate.executors import process_wire as wire

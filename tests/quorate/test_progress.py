@@ -11,10 +11,10 @@ import pytest
 
 from quorate.cli import main
 from quorate.cli.progress import progress
+from quorate.clients.resources.jobs import Jobs
+from quorate.clients.resources.undo import TakeBackAnswer, Undo
+from quorate.clients.transport import Transport
 from quorate.errors import OutcomeUnknown, Unavailable
-from quorate.resources.jobs import Jobs
-from quorate.resources.undo import TakeBackAnswer, Undo
-from quorate.transport import Transport
 from quorate.wire.many_jobs import ItemResult
 
 

@@ -15,8 +15,8 @@ import pytest
 from fake_cluster import FakeCluster
 
 from quorate.cli import main
-from quorate.schedule_options import schedule_fields
-from quorate.transport import node_list
+from quorate.clients.schedule_options import schedule_fields
+from quorate.clients.transport import node_list
 
 Cli = Callable[..., Awaitable[tuple[int, str]]]
 ONE = '[[schedules]]\nid = "b1"\nname = "t"\nschedule = "0 9 * * *"\ntags = ["für"]\n'

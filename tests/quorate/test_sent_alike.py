@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from quorate import BatchRefused, Scheduler, ValidationError
+from quorate.clients.transport import Response
 from quorate.testing import local_node
-from quorate.transport import Response
 from quorate.wire.many_jobs import SENT_ALIKE
 
 

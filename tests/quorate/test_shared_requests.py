@@ -8,18 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate import (
-    BatchRefused,
-    Client,
-    Handle,
-    PayloadTooLarge,
-    Unavailable,
-    ValidationError,
-    batching,
-)
-from quorate.requests import job_request
+from quorate import BatchRefused, Client, Handle, PayloadTooLarge, Unavailable, ValidationError
+from quorate.clients import batching
+from quorate.clients.requests import job_request
+from quorate.clients.transport import Response
 from quorate.testing import local_node
-from quorate.transport import Response
 
 TEXT = "y" * 1000
 

@@ -19,13 +19,13 @@ import pytest
 from aiohttp import web
 from msgspec import Meta
 
-from quorate import client as client_module
 from quorate import wire
 from quorate.cli import main
 from quorate.cli.command_line import COMMANDS, Simple
-from quorate.client import Client
+from quorate.clients import client as client_module
+from quorate.clients.client import Client
+from quorate.clients.resources.base import Named
 from quorate.errors import ValidationError
-from quorate.resources.base import Named
 from quorate.wire.base import Answer, Request
 
 
@@ -82,7 +82,7 @@ async def url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
-    module = ModuleType("quorate.resources.gadgets")
+    module = ModuleType("quorate.clients.resources.gadgets")
     module.Gadgets = Gadgets  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.setattr(client_module, "Client", ClientWithGadgets)
@@ -131,8 +131,8 @@ async def test_the_command_line_needs_one_line(
 def test_help_loads_nothing_of_the_nouns() -> None:
     code = (
         "import sys; from quorate.cli import main; main(['--help'])\n"
-        "print([each for each in ('msgspec', 'aiohttp', 'quorate.client', 'quorate.wire.base')"
-        " if each in sys.modules], file=sys.stderr)"
+        "print([each for each in ('msgspec', 'aiohttp', 'quorate.clients.client',"
+        " 'quorate.wire.base') if each in sys.modules], file=sys.stderr)"
     )
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert run.stderr == "[]\n"
@@ -168,7 +168,7 @@ def test_type_checkers_find_the_names_that_a_module_gives_to_types() -> None:
 def test_type_checkers_see_the_fields_of_a_request() -> None:
     tree = make_sync_types.ast.parse(inspect.getsource(GadgetRequest)).body[0]
     base, named = make_sync_types.source_of(
-        "Named", make_sync_types.Source("quorate.resources.base")
+        "Named", make_sync_types.Source("quorate.clients.resources.base")
     )
     method = make_sync_types.methods_of(base, named, {"V": "GadgetView"})["set"]
     method.takes_fields_of(base, tree)

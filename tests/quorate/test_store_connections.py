@@ -10,7 +10,7 @@ import fsspec
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from quorate.large_outputs import LargeOutputs
+from quorate.clients.large_outputs import LargeOutputs
 
 
 class Store(MemoryFileSystem):  # type: ignore[misc]

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.batching import post_batch
-from quorate.transport import Response
+from quorate.clients.batching import post_batch
+from quorate.clients.transport import Response
 
 
 async def test_what_no_worker_can_take_is_told_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -13,9 +13,9 @@ import pydantic
 import pytest
 
 from quorate import Batch, PayloadInvalid, Scheduler, Task
-from quorate.requests import Alike, JobRequest
-from quorate.transport import Response
-from quorate.watchers import WATCHERS, Watcher
+from quorate.application.watchers import WATCHERS, Watcher
+from quorate.clients.requests import Alike, JobRequest
+from quorate.clients.transport import Response
 
 
 class Photo(msgspec.Struct):

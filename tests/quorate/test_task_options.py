@@ -9,8 +9,8 @@ import pytest
 
 from quorate import Client, Context, EndedJob, Scheduler, Worker
 from quorate.cli import main
+from quorate.clients.resources.queues import TaskNames
 from quorate.errors import QuorateError
-from quorate.resources.queues import TaskNames
 from quorate.testing import local_node
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.worker import declarations

@@ -12,16 +12,10 @@ import msgspec
 import pydantic
 import pytest
 
-from quorate import (
-    Context,
-    PayloadInvalid,
-    Scheduler,
-    TaskDefinitionError,
-    current,
-    payloads,
-)
-from quorate.durations import to_seconds
-from quorate.requests import job_request
+from quorate import Context, PayloadInvalid, Scheduler, TaskDefinitionError, current
+from quorate.clients import payloads
+from quorate.clients.durations import to_seconds
+from quorate.clients.requests import job_request
 from quorate.testing import ContextStub, run_task
 
 

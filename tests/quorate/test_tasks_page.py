@@ -17,7 +17,7 @@ FILE = re.compile(r"^```python\n# (\w+)\.py\n(.*?)^```", re.MULTILINE | re.DOTAL
 EARLY = """
 import sys
 
-loaded = "quorate.app" in sys.modules  # when nothing but the plug-in has been
+loaded = "quorate.application.app" in sys.modules  # when nothing but the plug-in has been
 
 def test_the_plug_in_loads_nothing():
     assert not loaded

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.api.templates import following
 from quorate import Client, Conflict, Handle, Scheduler, SyncClient, Worker
-from quorate.resources.workflows import Run
+from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
 
 ADD: dict[str, Any] = {
@@ -90,7 +90,7 @@ async def test_a_long_rollback_does_not_undo_what_others_apply_meanwhile(
 
 
 def test_blocking_code_gets_blocking_handles() -> None:
-    from quorate import sync
+    from quorate.clients import sync
 
     with SyncClient("http://127.0.0.1:1") as client:
         run = sync._wrap(Run(client._own.client.workflows, "1"), client._own.thread)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from quorate import Context, EndedJob, PayloadInvalid, RetryLater, Scheduler, Task
-from quorate.context import CURRENT
+from quorate.application.context import CURRENT
 from quorate.testing import ContextStub
 from quorate.wire.parsing.payload import ABSENT, given
 

@@ -18,7 +18,7 @@ from quorate import (
     WorkflowFailed,
 )
 from quorate.cli.workflows import drawing
-from quorate.resources.workflows import EdgeView, ItemCounts, StepView, WorkflowView
+from quorate.clients.resources.workflows import EdgeView, ItemCounts, StepView, WorkflowView
 from quorate.testing import local_node
 
 

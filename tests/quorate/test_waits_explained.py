@@ -8,15 +8,15 @@ import sys
 import pytest
 
 from quorate import Client, ResultTimeout, RetryLater, Scheduler, Unavailable, Worker
-from quorate.connection import patience
-from quorate.context import CURRENT, Context
+from quorate.application.context import CURRENT, Context
+from quorate.clients.connection import patience
 from quorate.testing import local_node
 
 
 async def test_a_job_that_no_worker_knows_says_so(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.handle.FIRST_LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.clients.handle.FIRST_LOOK_SECONDS", 0.05)
     async with local_node() as url:
         app = Scheduler(url)
 

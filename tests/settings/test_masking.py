@@ -11,7 +11,7 @@ from cluster.backup import BackupError
 from cluster.backup.store import Store
 from cluster.main import LogLines
 from cluster.settings import Settings, SettingsError, without_credentials
-from quorate.texts.masking import masked
+from quorate.clients.texts.masking import masked
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,14 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from cluster.actors.scaling.needs import Need
-from cluster.actors.scaling.scaling import Scaling, names_of
 from cluster.actors.slices import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import LEAVE, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError
 from cluster.api.routing import Call, Query, ReadQuery, Routes
+from cluster.insight.scaling.needs import Need
+from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
 

@@ -13,8 +13,8 @@ from ..output import print_done
 from ..pages import first_of
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...resources.access import AuditEntry
+    from ...clients.client import Client
+    from ...clients.resources.access import AuditEntry
 
 COLUMNS = ("number", "at", "by", "action", "target", "after")
 
@@ -68,7 +68,7 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_verify(args: argparse.Namespace) -> int:
     """quorate audit verify"""
-    from ...resources.audit import faults
+    from ...clients.resources.audit import faults
 
     known = _read(args.file) if args.file is not None else []
     there = with_client(args, lambda client: _since(client, None))
@@ -114,7 +114,7 @@ async def _since(client: Client, last: AuditEntry | None) -> list[AuditEntry]:
 def _read(file: Path) -> list[AuditEntry]:
     import msgspec
 
-    from ...resources.access import AuditEntry
+    from ...clients.resources.access import AuditEntry
 
     try:
         return [

@@ -10,13 +10,13 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-from ...texts.masking import without_user
+from ...clients.texts.masking import without_user
 from ..answers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, leaf, seconds, with_client
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...resources.access import Grant
+    from ...clients.client import Client
+    from ...clients.resources.access import Grant
 
 COLUMNS = ("name", "issuer", "client_id", "grants", "session_seconds")
 WAIT_SECONDS = 300.0
@@ -113,7 +113,7 @@ def _in_browser(node: str, name: str) -> str:
 
 async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
     """quorate access sign-on"""
-    from ...resources.access import SignOn
+    from ...clients.resources.access import SignOn
 
     if args.name is None:
         found = plain(await client.access.sign_ons())
@@ -141,7 +141,7 @@ def _grant_row(grant: dict[str, Any]) -> tuple[str, str]:
 
 
 def _grant(who: str, what: str) -> Grant:
-    from ...resources.access import Grant
+    from ...clients.resources.access import Grant
     from ...wire.keys import ROLES
 
     claim, equals, value = who.partition("=")

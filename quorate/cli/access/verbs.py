@@ -15,8 +15,8 @@ from ..output import complain, print_done, print_item
 from . import login
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...resources.access import NewKey
+    from ...clients.client import Client
+    from ...clients.resources.access import NewKey
 
 COLUMNS = (
     "id",

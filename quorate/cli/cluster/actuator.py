@@ -20,7 +20,7 @@ from ..output import complain
 from .turns import Turns
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 PLACES = ("pool", "workers", "released")
 REPEAT_SECONDS = 60.0  # a command is run again while it has not had its effect

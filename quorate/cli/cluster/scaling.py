@@ -11,7 +11,7 @@ from ..options import UsageError, command, leaf, option, seconds, with_client
 from ..output import print_rows
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 COLUMNS = (
     "pool", "wanted_workers", "workers", "wanted_slots", "present_slots", "busy_slots", "why",

@@ -17,7 +17,7 @@ from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ..output import complain
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 TTL_SECONDS = 30.0  # so long after one has died the next one takes over
 RENEWALS = 3  # within that time

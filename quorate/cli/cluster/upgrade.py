@@ -9,7 +9,7 @@ from ..answers import Shown, ask, done
 from ..options import Commands, option
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 
 def add(verbs: Commands) -> None:

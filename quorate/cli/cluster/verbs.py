@@ -21,8 +21,8 @@ from ..output import (
 from . import upgrade
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...views import ClockCorrectionView
+    from ...clients.client import Client
+    from ...clients.views import ClockCorrectionView
 
 MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
 PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused", "releases")

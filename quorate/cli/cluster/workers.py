@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from ...connection.paths import path_of
+from ...clients.connection.paths import path_of
 from ...wire.parsing.releases import RELEASE
 from ..answers import Shown, ask, done, rows
 from ..options import Commands, UsageError
@@ -13,7 +13,7 @@ from ..output import complain, print_rows, wants_json
 from ..pages import all_of
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 COLUMNS = (
     *("worker_id", "name", "status", "release", "slots", "running", "queues", "last_seen_at"),

@@ -11,7 +11,7 @@ from ..options import Commands, UsageError, seconds
 from .needs import NOTES, metadata_option, notes_of
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 FILTERS = ("status", "queue", "name", "tag")
 

@@ -7,7 +7,7 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...connection.paths import path_of
+from ...clients.connection.paths import path_of
 from ..answers import Shown, ask, item, rows
 from ..options import Commands, UsageError, json_value, leaf, option, with_client
 from ..output import complain, print_done
@@ -18,7 +18,7 @@ from .needs import metadata_option
 from .steps import explain_refusals, failed_steps_of, failed_steps_option
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 MERGE = """fields that change in each payload, as JSON: '{"card": "visa"}'"""
 GROUP_COLUMNS = ("group", "count", "name", "error_type", "message", "last_at")

@@ -62,7 +62,7 @@ def notes_of(args: argparse.Namespace) -> dict[str, Any]:
 
 def release_of(args: argparse.Namespace) -> dict[str, Any] | None:
     """What a retry says of it; None: nothing."""
-    from ...releases import known_release
+    from ...clients.releases import known_release
 
     if args.release is None:
         return None

@@ -14,7 +14,7 @@ from ..output import complain, print_done, print_rows, wants_json
 from .needs import release_of
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
 NAMES_TOLD_MAX = 20

@@ -14,9 +14,9 @@ from .needs import needs_of, needs_options, notes_of, notes_options
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from ...client import Client
-    from ...requests import JobRequest
-    from ...views import JobView
+    from ...clients.client import Client
+    from ...clients.requests import JobRequest
+    from ...clients.views import JobView
 
 SLICE_JOBS = 5_000  # submitted at a time: any number fits into memory
 WAIT_JOBS_MAX = 100_000
@@ -84,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
 def _request(args: argparse.Namespace) -> JobRequest:
     from msgspec import UNSET
 
-    from ...requests import job_request
+    from ...clients.requests import job_request
 
     payload: Any = UNSET
     if args.payload is not None:
@@ -183,7 +183,7 @@ def _wire(view: JobView) -> dict[str, Any]:
     """The view with times as the API writes them."""
     import msgspec
 
-    from ...durations import to_rfc3339
+    from ...clients.durations import to_rfc3339
 
     fields = msgspec.to_builtins(view, builtin_types=(datetime,))
     return {k: to_rfc3339(v) if isinstance(v, datetime) else v for k, v in fields.items()}

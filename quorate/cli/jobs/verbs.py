@@ -8,8 +8,8 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...connection.paths import path_of
-from ...connection.repeated import or_done
+from ...clients.connection.paths import path_of
+from ...clients.connection.repeated import or_done
 from ..answers import Shown, ask, item, rows
 from ..irreversible import goes_on, is_watched, yes_option
 from ..one_by_one import do_each
@@ -39,8 +39,8 @@ from .needs import (
 )
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...views import JobView
+    from ...clients.client import Client
+    from ...clients.views import JobView
 
 CHANGES = {
     "--payload": "JSON, or - to read it from stdin",
@@ -304,7 +304,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
     asked = {**(asked or {}), **steps.failed_steps_of(args)} or None
 
     async def act_on_each(client: Client) -> int:
-        from ... import payloads
+        from ...clients import payloads
 
         undo = "0"
 

@@ -18,10 +18,10 @@ from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ...children import end_all
-from ...client import Client
+from ...clients.client import Client
 from ...errors import QuorateError
 from ...launch import command_of
+from ..children import end_all
 from ..options import variable
 from .first_steps import first_steps
 from .reload import Sources

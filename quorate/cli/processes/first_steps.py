@@ -9,9 +9,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from ...client import Client
+from ...clients.client import Client
+from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
-from ...transport import DEFAULT_NODES
 from ..options import json_value
 
 WORKERS_SECONDS = 15.0  # one whose code is broken never comes

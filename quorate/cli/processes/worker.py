@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ... import extend
-from ...texts.log_lines import configure
+from ...clients.texts.log_lines import configure
 from ...wire.parsing.variables import bare
 from ..options import (
     UsageError,
@@ -37,7 +37,7 @@ from . import container_options, engine_options, log_options, metrics, price_opt
 from .first_process import begin_anew, leave_first_place, say_left
 
 if TYPE_CHECKING:
-    from ...app import Scheduler
+    from ...application.app import Scheduler
     from ...application.worker_defaults import WorkerDefaults, WorkerFlags
     from ...executors.fork_server import ForkServer
     from ...worker import Worker

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from ...connection.paths import path_of
+from ...clients.connection.paths import path_of
 from ..one_by_one import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import complain, print_done
@@ -13,7 +13,7 @@ from . import flags as schedule_flags
 from .file import read_schedules
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 TRIGGERS = ("schedule", "every_seconds", "at", "any_of")
 
@@ -143,7 +143,7 @@ def _require_names(file: str | None, number: int, definition: dict[str, Any]) ->
 async def _send(
     client: Client, args: argparse.Namespace, method: str, schedule_id: str, body: dict[str, Any]
 ) -> dict[str, Any]:
-    from ... import payloads
+    from ...clients import payloads
 
     response = await client.transport.request(
         method,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...durations import to_rfc3339, to_seconds
+from ...clients.durations import to_rfc3339, to_seconds
 from ..documents import read_document
 from ..options import UsageError
 
@@ -48,7 +48,7 @@ def _converted(value: Any, name: str = "") -> Any:
     Payloads stay as they are. Raises ValueError."""
     several = value if isinstance(value, list) else [value]
     if name in ("windows", "blackouts") and all(isinstance(each, str) for each in several):
-        from ...schedule_options import ranges
+        from ...clients.schedule_options import ranges
 
         return ranges(value)
     if isinstance(value, dict):

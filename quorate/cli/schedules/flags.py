@@ -84,7 +84,7 @@ def add_file(parser: argparse.ArgumentParser, help: str) -> None:
 
 def fields(args: argparse.Namespace) -> dict[str, Any]:
     """What the flags say, under the names of the API. UsageError for what cannot be read."""
-    from ...schedule_options import schedule_fields
+    from ...clients.schedule_options import schedule_fields
 
     try:
         return schedule_fields(

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...connection.paths import path_of
+from ...clients.connection.paths import path_of
 from ..answers import Shown, ask, done, rows
 from ..options import Commands, UsageError, moment, option
 from ..output import print_json, print_table, wants_json
@@ -15,7 +15,7 @@ from . import flags
 from .define import changes_of, require_one_trigger
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 SHOWN_MAX = 20
 BACKFILL_COLUMNS = (

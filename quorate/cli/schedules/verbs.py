@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ... import extend
-from ...connection.paths import path_of
+from ...clients.connection.paths import path_of
 from ..answers import Shown, ask, done, item, rows
 from ..options import Commands, leaf, moment, option, with_client
 from ..output import print_done, print_item, wants_json
@@ -18,7 +18,7 @@ from ..undo import way_back
 from . import define, flags, forecast
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 COLUMNS = ("schedule_id", "name", "when", "status", "next_run", "running", "recent")
 SHOWN_FIRST = (

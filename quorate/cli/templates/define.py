@@ -13,7 +13,7 @@ from . import files, planning
 from .planning import Step
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
 
 SCOPE = "templates"
 DIFFERS = 3

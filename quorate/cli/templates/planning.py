@@ -16,7 +16,7 @@ from ..output import print_json, wants_json
 from .files import Filed
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
     from ...wire.schedules import FieldChange
 
 AT_ONCE = 8

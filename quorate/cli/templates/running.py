@@ -11,9 +11,9 @@ from ..options import Commands, UsageError, leaf, option, seconds, with_client
 from ..output import print_done, print_json, wants_json, whole_output
 
 if TYPE_CHECKING:
-    from ...client import Client
-    from ...handle import Handle
-    from ...resources.workflows import Run
+    from ...clients.client import Client
+    from ...clients.handle import Handle
+    from ...clients.resources.workflows import Run
     from ...wire.templates import TemplateView
 
 SCOPE = "templates"
@@ -50,7 +50,7 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 async def _run(client: Client, args: argparse.Namespace, given: dict[str, str]) -> int:
-    from ...handle import Handle
+    from ...clients.handle import Handle
     from ...wire.schedules import ScheduleView
 
     view = await _version(client, args)
@@ -81,7 +81,7 @@ async def _run(client: Client, args: argparse.Namespace, given: dict[str, str]) 
 
 async def _end_of(made: Handle[Any] | Run) -> tuple[str, Any, str | None]:
     """What it has returned, or why it has not."""
-    from ...handle import Handle
+    from ...clients.handle import Handle
 
     if isinstance(made, Handle):
         job = await made.wait()
@@ -131,7 +131,7 @@ def curl_line(node: str, view: TemplateView, *, key: str = "", version: str | No
     """For any POSIX shell. The key is never in it, but in `key` what the shell finds it by."""
     import msgspec
 
-    from ...connection.paths import path_of
+    from ...clients.connection.paths import path_of
     from ...wire.placeholders import Parameter
 
     kinds = msgspec.convert(view.parameters, dict[str, Parameter])

@@ -13,7 +13,7 @@ from . import define, running
 from .planning import changed_lines
 
 if TYPE_CHECKING:
-    from ...client import Client
+    from ...clients.client import Client
     from ...wire.templates import ActivatedTemplate, TemplateView
 
 COLUMNS = ("name", "kind", "active_version", "parameters", "tags", "description")

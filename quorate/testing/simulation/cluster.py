@@ -21,7 +21,7 @@ from .worker import SimulatedWorker
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
 
-    from ...app import Scheduler
+    from ...application.app import Scheduler
 
 NODE_AWAY_S = (1.0, 30.0)
 WORKER_AWAY_S = (0.1, 10.0)

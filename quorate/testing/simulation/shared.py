@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 from aiohttp.connector import Connection
 
-from ...connection.loops import PerLoop
+from ...clients.connection.loops import PerLoop
 from .mocked import reach_nodes
 from .processes import PROCESS, Process
 from .replacing import replace

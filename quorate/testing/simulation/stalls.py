@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from ...executors.thread_call import ThreadStopped
+from ...application.durable.thread_call import ThreadStopped
 from . import Stuck
 from .running_loop import TURNS
 

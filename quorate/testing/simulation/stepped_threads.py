@@ -12,8 +12,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...executors.job_threads import Future, JobThreads
-from ...executors.thread_call import ThreadStopped
+from ...application.durable.thread_call import ThreadStopped
+from ...clients.job_threads import Future, JobThreads
 from .processes import PROCESS, Process
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from ...application import django_connections
-from ...durable import plain
+from ...application.durable import plain
+from ...application.watchers import WATCHERS
+from ...clients.transport import Transport
 from ...errors import NonRetryable
-from ...transport import Transport
-from ...watchers import WATCHERS
 from .clocks import virtual_time
 from .mocked import NODES
 from .network import NO_NETWORK, NoNetwork

@@ -18,8 +18,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from ...executors.job_threads import JobThread
-from ...executors.thread_call import ThreadStopped
+from ...application.durable.thread_call import ThreadStopped
+from ...clients.job_threads import JobThread
 from .processes import LIVES, PROCESS, Process, call_as
 from .replacing import replace
 from .stepped_threads import Baton

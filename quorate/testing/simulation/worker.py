@@ -8,13 +8,13 @@ import random
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, cast
 
+from ...application.tasks import Task
 from ...executors import Executor, Tools
 from ...executors.async_function import AsyncFunction
 from ...executors.batched import Batched
 from ...executors.http import Http
 from ...executors.simulate import Simulate
 from ...executors.thread_function import ThreadFunction
-from ...tasks import Task
 from ...worker import Worker
 from ...worker.runner import Runner
 from .processes import LIVES
@@ -22,7 +22,7 @@ from .running_loop import NEVER, SimulatedLoop
 from .stepped_threads import SteppedThreads, Turns
 
 if TYPE_CHECKING:
-    from ...app import Scheduler
+    from ...application.app import Scheduler
     from .processes import Process
 
 

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.machine.jobs import lifecycle
 
-from ...durations import Duration, to_seconds
+from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.origins import split_origin
 from .cluster import Cluster
 from .node import WorldClock
@@ -29,7 +29,7 @@ from .surroundings import surroundings
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished
 
-    from ...app import Scheduler
+    from ...application.app import Scheduler
 
 TOLD = 20  # lines of the story, in a failure
 BEGIN_S = END_S = 120.0

@@ -17,7 +17,7 @@ from cluster.api.access import guard, key_expiry
 from cluster.api.access.principals import Keyring
 from cluster.api.nodes.peer_history import PeerHistoryClient
 from quorate import AccessDenied, Client
-from quorate.resources.workflows import Run
+from quorate.clients.resources.workflows import Run
 
 HOUR_MS = 3_600_000
 

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from api_fakes import Api
 
-from quorate.resources.access import AuditEntry
-from quorate.resources.audit import faults
+from quorate.clients.resources.access import AuditEntry
+from quorate.clients.resources.audit import faults
 
 
 async def opened(api: Api) -> dict[str, str]:

@@ -11,10 +11,10 @@ from api_fakes import Api
 from msgspec.structs import replace
 from tenants_rig import Tenants
 
-from cluster.actors.forecast.doubts import COMING, WORKERS
-from cluster.actors.forecast.telling import QueueTold
 from cluster.api.forecast import _queue
 from cluster.history import upkeep
+from cluster.insight.forecast.doubts import COMING, WORKERS
+from cluster.insight.forecast.telling import QueueTold
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
 from quorate.testing import local_node

@@ -12,8 +12,8 @@ import pytest
 
 from cluster.backup import BackupError
 from cluster.backup.node_log import NodeLog, is_log, unpack_log
-from cluster.past.__main__ import main
-from quorate.client import Client
+from cluster.insight.replay.__main__ import main
+from quorate.clients.client import Client
 from quorate.testing import local_node
 from tests.past.past_rig import START_MS, keep, limited
 

@@ -11,7 +11,7 @@ import yaml
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.actors.scaling import run_times
+from cluster.insight.scaling import run_times
 
 KEDA = Path(__file__).parents[3] / "config" / "kubernetes" / "keda.yaml"
 

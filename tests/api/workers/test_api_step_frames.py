@@ -10,7 +10,7 @@ from api_fakes import Api
 from test_api_worker_stream import linked
 
 from cluster.actors.services import Overloaded
-from quorate.views import read
+from quorate.clients.views import read
 from quorate.wire.durable import StepsAnswer
 from quorate.worker.step_frames import _fresh
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 
-from quorate.delegation.base import Ended, EngineAway, Line
+from quorate.contrib.engines.base import Ended, EngineAway, Line
 
 
 class Work:

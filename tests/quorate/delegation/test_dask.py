@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.delegation import base
-from quorate.delegation.dask.spec import DaskPayload
+from quorate.contrib.engines import base
+from quorate.contrib.engines.dask.spec import DaskPayload
 from quorate.testing import ContextStub
 
 pytest.importorskip("distributed")
@@ -25,11 +25,11 @@ HEAD = "import time, quorate; job = quorate.attach()\n"
 async def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[Any]:
     from distributed import LocalCluster
 
-    from quorate.delegation.dask.engine import DaskCluster
+    from quorate.contrib.engines.dask.engine import DaskCluster
 
     monkeypatch.setenv("PYTHONPATH", str(Path(quorate.__file__).parents[1]))
-    monkeypatch.setattr("quorate.delegation.transcript.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.delegation.transcript.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.FIRST_SECONDS", 0)
     async with LocalCluster(
         n_workers=1,
         threads_per_worker=2,
@@ -47,7 +47,7 @@ async def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncItera
 
 
 def attempt(cluster: Any, stub: ContextStub, code: str, given: Any = None) -> asyncio.Task[Any]:
-    from quorate.delegation.dask.engine import DaskEngine
+    from quorate.contrib.engines.dask.engine import DaskEngine
 
     asked = msgspec.convert({"command": ["python", "-c", code]}, DaskPayload)
     return asyncio.create_task(base.run(stub, DaskEngine(cluster, asked), given))
@@ -177,7 +177,7 @@ async def test_a_result_that_the_scheduler_has_discarded_fails_the_job(
 
 
 def test_a_second_run_of_a_task_is_announced() -> None:
-    from quorate.delegation.dask.engine import _Log
+    from quorate.contrib.engines.dask.engine import _Log
 
     events = [(0, ("a", 0, ["one", "two"])), (1, ("b", 0, ["one"]))]
     lines = [(line.place, line.is_restart) for line in _Log("a:1").read(events)]

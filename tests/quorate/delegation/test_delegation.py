@@ -15,8 +15,8 @@ from engine_in_memory import EngineInMemory
 
 import quorate
 from quorate import Context, Scheduler, Worker
-from quorate.delegation import base
-from quorate.delegation.base import run
+from quorate.contrib.engines import base
+from quorate.contrib.engines.base import run
 from quorate.errors import NonRetryable, RetryLater
 from quorate.testing import ContextStub, local_node
 
@@ -25,8 +25,8 @@ PROGRAM = Path(quorate.__file__).with_name("attached.py")
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.delegation.transcript.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.delegation.transcript.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.FIRST_SECONDS", 0)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
 
 

@@ -16,10 +16,10 @@ import pytest
 from aiohttp import web
 
 from quorate import QuorateError
-from quorate.delegation.base import EngineAway
-from quorate.delegation.kubernetes import credentials
-from quorate.delegation.kubernetes.api import KubernetesApi
-from quorate.delegation.kubernetes.credentials import find_access
+from quorate.contrib.engines.base import EngineAway
+from quorate.contrib.engines.kubernetes import credentials
+from quorate.contrib.engines.kubernetes.api import KubernetesApi
+from quorate.contrib.engines.kubernetes.credentials import find_access
 
 x509 = pytest.importorskip("cryptography.x509")
 

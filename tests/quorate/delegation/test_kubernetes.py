@@ -13,13 +13,13 @@ import yaml
 
 import quorate
 from chaos.live.delegated.kubernetes import FakeKubernetes
-from quorate.delegation import base
-from quorate.delegation.kubernetes import engine as engines
-from quorate.delegation.kubernetes.api import KubernetesApi
-from quorate.delegation.kubernetes.credentials import Access, find_access
-from quorate.delegation.kubernetes.engine import KubernetesEngine, names_of_all
-from quorate.delegation.kubernetes.spec import KubernetesPayload, manifest_of
-from quorate.delegation.transcript import GAP_NOTICE
+from quorate.contrib.engines import base
+from quorate.contrib.engines.kubernetes import engine as engines
+from quorate.contrib.engines.kubernetes.api import KubernetesApi
+from quorate.contrib.engines.kubernetes.credentials import Access, find_access
+from quorate.contrib.engines.kubernetes.engine import KubernetesEngine, names_of_all
+from quorate.contrib.engines.kubernetes.spec import KubernetesPayload, manifest_of
+from quorate.contrib.engines.transcript import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
 
@@ -69,8 +69,8 @@ class Rig:
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr("quorate.delegation.transcript.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.delegation.transcript.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.transcript.FIRST_SECONDS", 0)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(engines, "TAIL_SECONDS", 0.01)
     monkeypatch.setattr(engines, "STOP_SECONDS", 0.01)
@@ -160,7 +160,7 @@ async def test_it_is_told_why_a_pod_did_not_do_it(
 
 
 async def test_a_silent_connection_is_made_anew(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.delegation.http_api.SILENT_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.contrib.engines.http_api.SILENT_SECONDS", 0.05)
     code = "import time; print('one'); time.sleep(0.3); print('two')"
     assert (await rig.run(ContextStub(), code))["stdout"] == "one\ntwo\n"
 

@@ -11,13 +11,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.connection.credentials import Credentials
-from quorate.context import GetContext
-from quorate.delegation.lives import Begun, Name, job_mark
+from quorate.application.context import GetContext
+from quorate.clients.connection.credentials import Credentials
+from quorate.contrib.engines import leftovers
+from quorate.contrib.engines.executors.delegated import Delegated
+from quorate.contrib.engines.lives import Begun, Name, job_mark
 from quorate.errors import NotFound
 from quorate.executors import Tools
-from quorate.executors.delegated import Delegated
-from quorate.worker import leftovers
 
 CREATED_AT = datetime(2026, 12, 22, 10, tzinfo=UTC)
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from quorate import Context, Scheduler
-from quorate.durable.sending import DONE
+from quorate.application.durable.sending import DONE
 from quorate.executors import Tools, executors_for
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.frames.from_node import Assignment

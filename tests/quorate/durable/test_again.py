@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from quorate import Client, Context, NonRetryable, QuorateError, Scheduler, Worker
+from quorate.application.durable.store import Patience, Store
 from quorate.cli import main
-from quorate.durable.store import Patience, Store
 from quorate.testing import local_node
 
 

@@ -31,8 +31,8 @@ from quorate import (
     SyncContext,
     Worker,
 )
+from quorate.application.durable.store import Patience, Store
 from quorate.cli.command_line import run
-from quorate.durable.store import Patience, Store
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 
 app = Scheduler()

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from quorate import Context, Scheduler, SyncContext, Worker, current
-from quorate.durable.store import Patience
-from quorate.durable.waits import Waits
+from quorate.application.durable.store import Patience
+from quorate.application.durable.waits import Waits
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.testing import local_node

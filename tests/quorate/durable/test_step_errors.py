@@ -30,7 +30,7 @@ from attempts import Attempts
 from pydantic import BaseModel, Field, ValidationError
 
 from quorate import Context, FieldNotSaved
-from quorate.durable import raised
+from quorate.application.durable import raised
 from quorate.wire.durable import STEP_BYTES_MAX
 
 SECRET = "s3cr3t-value"

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from test_step_link import Cluster
 
-from quorate.connection.credentials import Credentials
-from quorate.durable.store import Said
+from quorate.application.durable.store import Said
+from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.worker import step_frames
 from quorate.worker.step_frames import StepOutbox

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from quorate.connection.credentials import Credentials
-from quorate.durable.store import Said
+from quorate.application.durable.store import Said
+from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     Conflict,
     NotFound,

@@ -32,7 +32,7 @@ async def main():
     runner.stop_accepting()
     print(runner.finished_count)
 asyncio.run(main())
-print(sorted(name for name in sys.modules if name.startswith("quorate.durable.")))
+print(sorted(name for name in sys.modules if name.startswith("quorate.application.durable.")))
 """
 
 
@@ -112,4 +112,8 @@ def test_jobs_without_steps_do_not_load_the_engine() -> None:
     run = [sys.executable, "-c", APART]
     told = subprocess.run(run, capture_output=True, text=True, timeout=100, check=True)
     count, modules = told.stdout.splitlines()
-    assert count == "1" and "quorate.durable.function" not in modules and "calls" in modules
+    assert (
+        count == "1"
+        and "quorate.application.durable.function" not in modules
+        and "calls" in modules
+    )

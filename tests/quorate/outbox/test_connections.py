@@ -17,9 +17,9 @@ from urllib.parse import urlsplit
 import pytest
 from consensus_helpers import until
 
+from quorate.contrib.outbox.claims import Claims
+from quorate.contrib.outbox.databases import database_at
 from quorate.outbox import Relay, connection, databases
-from quorate.outbox.claims import Claims
-from quorate.outbox.databases import database_at
 
 pytestmark = pytest.mark.e2e
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from quorate import PayloadTooLarge, Unavailable
+from quorate.clients.transport import Transport
 from quorate.outbox import Relay, claims, connection, relay
-from quorate.transport import Transport
 
 JOBS = 3
 

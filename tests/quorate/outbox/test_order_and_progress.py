@@ -13,11 +13,11 @@ import pytest
 from consensus_helpers import until
 
 from quorate import Client, Scheduler, Unavailable
+from quorate.clients.transport import Transport
+from quorate.contrib.outbox.claims import Claims, Outcome
+from quorate.contrib.outbox.databases import database_at
 from quorate.errors import error_from_problem
 from quorate.outbox import Relay, claims, connection, lanes, relay
-from quorate.outbox.claims import Claims, Outcome
-from quorate.outbox.databases import database_at
-from quorate.transport import Transport
 
 IN_ORDER = {"key": "page", "on_conflict": "in_strict_order"}
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)

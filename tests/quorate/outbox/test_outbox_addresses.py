@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from quorate.contrib.outbox.addresses import mysql_options, postgresql_url
+from quorate.contrib.outbox.connection import Connection
+from quorate.contrib.outbox.databases import database_at
 from quorate.errors import QuorateError
-from quorate.outbox.addresses import mysql_options, postgresql_url
-from quorate.outbox.connection import Connection
-from quorate.outbox.databases import database_at
 
 
 def ask(address: str, statement: str = "SELECT 1") -> Any:

@@ -12,9 +12,9 @@ from consensus_helpers import until
 
 from quorate import Scheduler
 from quorate.cli.command_line import run
+from quorate.contrib.outbox.claims import Row
+from quorate.contrib.outbox.handing_over import text_now
 from quorate.outbox import Relay
-from quorate.outbox.claims import Row
-from quorate.outbox.handing_over import text_now
 from quorate.testing import eager, local_node, submitted
 
 

@@ -18,11 +18,11 @@ from hypothesis import strategies as st
 
 from quorate import Scheduler, ValidationError
 from quorate.cli.command_line import run
+from quorate.clients.transport import Transport
+from quorate.contrib.outbox.handing_over import NUMBER_HEADER
+from quorate.contrib.outbox.writing import as_ascii, as_written
 from quorate.outbox import NotSubmitted, OutboxMissing, Relay, table_sql
-from quorate.outbox.handing_over import NUMBER_HEADER
-from quorate.outbox.writing import as_ascii, as_written
 from quorate.testing import local_node
-from quorate.transport import Transport
 
 ODD = "é😀' \\ %s ? :x \0"
 

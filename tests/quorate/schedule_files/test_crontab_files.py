@@ -12,8 +12,8 @@ from cronsim import CronSim
 
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, walk
-from quorate.schedule_files.crontab import has_user_column, read
-from quorate.schedule_files.planned import Planned, Refused
+from quorate.contrib.importers.crontab import has_user_column, read
+from quorate.contrib.importers.planned import Planned, Refused
 
 USER = r"""# m h  dom mon dow   command
 CRON_TZ = "Europe/Berlin"

@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from chaos.live.delegated.kubernetes import FakeKubernetes
-from quorate.delegation import base
-from quorate.delegation.kubernetes.api import KubernetesApi
-from quorate.delegation.kubernetes.credentials import Access
-from quorate.delegation.kubernetes.engine import KubernetesEngine
-from quorate.delegation.kubernetes.spec import KubernetesPayload, manifest_of
-from quorate.schedule_files import dkron, go_cron, kubernetes
-from quorate.schedule_files.documents import Document, json_documents, yaml_documents
-from quorate.schedule_files.planned import CannotCarry, Entry, Planned, Refused
+from quorate.contrib.engines import base
+from quorate.contrib.engines.kubernetes.api import KubernetesApi
+from quorate.contrib.engines.kubernetes.credentials import Access
+from quorate.contrib.engines.kubernetes.engine import KubernetesEngine
+from quorate.contrib.engines.kubernetes.spec import KubernetesPayload, manifest_of
+from quorate.contrib.importers import dkron, go_cron, kubernetes
+from quorate.contrib.importers.documents import Document, json_documents, yaml_documents
+from quorate.contrib.importers.planned import CannotCarry, Entry, Planned, Refused
 from quorate.testing import ContextStub
 
 MANIFEST = """\

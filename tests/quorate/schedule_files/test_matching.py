@@ -7,9 +7,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from quorate.schedule_files.crontab import read
-from quorate.schedule_files.matching import LEFT, steps
-from quorate.schedule_files.planned import Planned
+from quorate.contrib.importers.crontab import read
+from quorate.contrib.importers.matching import LEFT, steps
+from quorate.contrib.importers.planned import Planned
 from quorate.wire.schedules import ScheduleView
 
 COMMANDS = ("dump --all", "dump --new", "clean /tmp", "mail -s x a@b", "report", "/opt/report -v")

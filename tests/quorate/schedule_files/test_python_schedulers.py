@@ -19,8 +19,8 @@ import pytest
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, TimingError, walk
 from quorate import Scheduler
-from quorate.schedule_files import celery_beat, pickled
-from quorate.schedule_files.planned import Planned, Refused
+from quorate.contrib.importers import celery_beat, pickled
+from quorate.contrib.importers.planned import Planned, Refused
 
 START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
 
@@ -60,7 +60,7 @@ def scheduler() -> Iterator[Any]:
 
 
 def test_a_job_says_the_same_in_a_program_a_table_and_an_export(scheduler: Any) -> None:
-    from quorate.schedule_files import apscheduler
+    from quorate.contrib.importers import apscheduler
 
     alive = {each.name: each for each in apscheduler.from_scheduler(scheduler)}
     export = io.StringIO()
@@ -84,7 +84,7 @@ def test_a_job_says_the_same_in_a_program_a_table_and_an_export(scheduler: Any) 
 
 def test_a_scheduler_that_has_not_started_and_functions_that_are_tasks() -> None:
     background = pytest.importorskip("apscheduler.schedulers.background")
-    from quorate.schedule_files import apscheduler
+    from quorate.contrib.importers import apscheduler
 
     app = Scheduler()
     found = background.BackgroundScheduler(timezone="UTC", job_defaults={"max_instances": 2})
@@ -100,7 +100,7 @@ def test_a_scheduler_that_has_not_started_and_functions_that_are_tasks() -> None
 
 def test_random_cron_triggers_fire_when_apscheduler_says() -> None:
     cron = pytest.importorskip("apscheduler.triggers.cron")
-    from quorate.schedule_files.apscheduler import _timing
+    from quorate.contrib.importers.apscheduler import _timing
 
     rng = Random(11)
     ways = {
@@ -190,7 +190,7 @@ class Evil:
 
 
 def test_a_strangers_pickle_is_never_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from quorate.schedule_files import apscheduler
+    from quorate.contrib.importers import apscheduler
 
     monkeypatch.chdir(tmp_path)
     state = {"id": "x", "func": "m:f", "trigger": Evil(), "args": (Evil(),), "next_run_time": 1}
@@ -241,7 +241,7 @@ def test_clock_changes_are_handled_as_in_the_source(start: datetime, hour: str) 
     celery = pytest.importorskip("celery")
     from celery.schedules import crontab
 
-    from quorate.schedule_files.apscheduler import _timing
+    from quorate.contrib.importers.apscheduler import _timing
 
     start += timedelta(hours=9)
     trigger = cron.CronTrigger(minute=30, hour=hour, timezone=BERLIN)
@@ -299,7 +299,7 @@ def test_stored_times_keep_their_offset_and_phase() -> None:
     from apscheduler.triggers.date import DateTrigger
     from apscheduler.triggers.interval import IntervalTrigger
 
-    from quorate.schedule_files import apscheduler
+    from quorate.contrib.importers import apscheduler
 
     def read(*triggers: Any, functions: str = "m:f m:f") -> list[Any]:
         states = (

@@ -14,10 +14,10 @@ import pytest
 
 from quorate import Client
 from quorate.cli import main
-from quorate.cli.schedules import import_formats, importing
-from quorate.cli.schedules.importing import Refusal, Row, _checked
-from quorate.schedule_files.matching import Step
-from quorate.schedule_files.planned import Planned
+from quorate.contrib.importers.cli import import_formats, importing
+from quorate.contrib.importers.cli.importing import Refusal, Row, _checked
+from quorate.contrib.importers.matching import Step
+from quorate.contrib.importers.planned import Planned
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleView
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from tables_rig import Postgres, Shop, duck
 
+from quorate.contrib.tables.kinds import Kind, converted
 from quorate.tables import LoadRefused, Query, copy
-from quorate.tables.kinds import Kind, converted
 
 pytest.importorskip("duckdb")
 

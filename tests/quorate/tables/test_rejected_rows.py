@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from tables_rig import Shop, warnings_in
 
-from quorate.context import CURRENT, Context, Port
+from quorate.application.context import CURRENT, Context, Port
+from quorate.contrib.tables.places import open_store
 from quorate.tables import LoadRefused, copy, start_anew
-from quorate.tables.places import open_store
 
 STRICT = "CREATE TABLE orders (id INTEGER, amount DECIMAL(10, 2) CHECK (amount >= 0))"
 

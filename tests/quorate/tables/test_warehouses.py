@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from tables_rig import Shop
 
+from quorate.contrib.tables.places import open_store
 from quorate.tables import CSV, LoadRefused, copy, writing
-from quorate.tables.places import open_store
 
 if TYPE_CHECKING:
     from chaos.live.databases import Database

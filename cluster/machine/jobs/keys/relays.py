@@ -1,4 +1,4 @@
-"""Submissions of relays, which bring jobs from the databases of users (`quorate/outbox`).
+"""Submissions of relays, which bring jobs from the databases of users (`quorate/contrib/outbox`).
 
 A relay counts its batches, and begins with one when the one before is settled in its database. So
 the last number of each says all, however long it stays away: no key has to expire.

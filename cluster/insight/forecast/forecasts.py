@@ -1,0 +1,228 @@
+"""Makes forecasts in a forked child, which sees the state as it was at the fork.
+
+So the loop pays for the fork only. There is one child at a time: who asks the same as somebody else
+gets the same answer, and who asks anything else is refused at once. When nobody waits for the
+answer any more, the child ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import signal
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
+from cluster.history import crews
+from cluster.history.crews import Count
+from cluster.history.ended import finished_of
+from cluster.history.record import Query
+from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, Stored, stored
+from cluster.insight.forecast.arrivals import Lane
+from cluster.insight.forecast.left_out import UnknownNameError, require_known
+from cluster.insight.forecast.offspring import Traces, live_runs, read_traces
+from cluster.insight.forecast.seen import seen
+from cluster.insight.forecast.shifts import Shifts
+from cluster.insight.forecast.sight import look
+from cluster.insight.forecast.telling import Told, tell
+from cluster.insight.forecast.usual import DAYS, Usual
+from cluster.insight.forecast.workforce import ANYBODY, UnknownPoolError, Viewer, Wanted, Workforce
+from cluster.machine.state import State
+
+if TYPE_CHECKING:
+    from cluster.history import History
+    from cluster.history.store import Store
+    from cluster.raft_state import RaftState
+
+TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
+MORE_BYTES_MAX = 512 << 20  # than the node has itself
+KEPT_S = 30.0  # at most; the sums of the history are as old
+KEPT_TIMES = 10  # as long as it took: who asks again after a change hears of it
+KEPT_MAX = 10
+LANES_MAX = 50  # whose last job is looked up for its priority
+PAGES_MAX = 3
+GOOD = b"+"
+REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
+
+
+class ForecastError(Exception):
+    """There is none now; nothing is wrong with the question."""
+
+
+class Question(NamedTuple):
+    """`without` has kinds (queue, task, schedule) and names."""
+
+    horizon_ms: int
+    wanted: tuple[Wanted, ...] = ()
+    without: frozenset[tuple[str, str]] = frozenset()
+    viewer: Viewer = ANYBODY
+
+
+class Past(NamedTuple):
+    """What the history knows, as it is stored; the child reads it."""
+
+    hours: list[Stored]
+    days: list[Stored]
+    priorities: Mapping[Lane, int]
+    crews: Sequence[Count] = ()
+    traces: Traces = Traces()
+
+
+def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
+    """Reads only, and takes its time. Raises UnknownPoolError and UnknownNameError."""
+    shifts = Shifts(past.crews, now_ms)
+    force = Workforce(state, shifts, question.horizon_ms, question.wanted, question.viewer)
+    usual = Usual(past.hours, past.days, now_ms)
+    require_known(state, usual, question.without, question.viewer)
+    horizon_ms, without = question.horizon_ms, question.without
+    sight = look(state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces)
+    return seen(tell(sight, now_ms), question.viewer)
+
+
+def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Past:
+    """In a thread that may read the history. `live` are the runs of schedules that go on."""
+    hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
+    days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
+    traces = read_traces(store, live)
+    return Past(hours, days, _priorities(store, hours), crews.read(store.db), traces)
+
+
+def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
+    """Of those that ran most. Sums have none, so the last job of each tells."""
+    counted: Counter[Lane] = Counter()
+    for step in hours:
+        for (queue, task, _), total in step.sums():
+            if task:
+                counted[queue, task] += total.busy_ms
+    found = {}
+    for lane, _ in counted.most_common(LANES_MAX):
+        next_id: int | None = (1 << 63) - 1
+        for _ in range(PAGES_MAX):
+            if next_id is None:
+                break
+            rows, next_id = store.page(Query(queue=lane[0], name=lane[1]), next_id, 1)
+            if rows:
+                found[lane] = finished_of(rows[0]).job.kind.spec.priority
+                break
+    return found
+
+
+class _Making:
+    """A forecast on its way, and how many wait for it."""
+
+    def __init__(self, task: asyncio.Task[Told]) -> None:
+        self.task = task
+        self.askers = 0
+
+
+class Forecasts:
+    """One a node."""
+
+    def __init__(self) -> None:
+        self._made: dict[Question, tuple[float, Told]] = {}  # good until then, by the loop's time
+        self._making: dict[Question, _Making] = {}  # at most one
+
+    async def ask(self, question: Question, raft: RaftState, history: History) -> Told:
+        """Raises ForecastError and what `forecast` does. Who is cancelled takes the child with him,
+        unless others wait for it."""
+        until_s, told = self._made.get(question, (0.0, None))
+        if told is not None and asyncio.get_running_loop().time() < until_s:
+            return told
+        making = self._making.get(question)
+        if making is None:
+            if self._making:
+                raise ForecastError("this node is making another forecast")
+            task = asyncio.create_task(self._make(question, raft, history))
+            making = self._making[question] = _Making(task)
+        making.askers += 1
+        try:
+            await asyncio.wait((making.task,))  # `shield` logs what others who ask are told
+            return making.task.result()
+        finally:
+            making.askers -= 1
+            if not making.askers:  # it is made, has failed, or is of no use any more
+                del self._making[question]
+                making.task.cancel()
+
+    async def _make(self, question: Question, raft: RaftState, history: History) -> Told:
+        clock = asyncio.get_running_loop().time
+        begun_s = clock()
+        live = live_runs(raft.state)
+        past = await history.search(partial(read_past, now_ms=raft.now_ms, live=live))
+        await raft.before_fork()
+        told = await _in_child(raft.state, past, raft.now_ms, question)
+        while len(self._made) >= KEPT_MAX:
+            del self._made[next(iter(self._made))]
+        self._made.pop(question, None)
+        made_s = clock()
+        self._made[question] = made_s + min(KEPT_TIMES * (made_s - begun_s), KEPT_S), told
+        return told
+
+
+async def _in_child(state: State, past: Past, now_ms: int, question: Question) -> Told:
+    reader, writer = os.pipe()
+    try:
+        child = os.fork()
+        if not child:
+            run_child(lambda: _work(state, past, now_ms, question, writer), writer)
+    except OSError as error:
+        os.close(reader)
+        raise ForecastError(f"no process could be started: {error}") from None
+    finally:
+        os.close(writer)
+    heard = asyncio.ensure_future(asyncio.to_thread(_hear, reader, child))
+    try:
+        async with asyncio.timeout(TIME_S):
+            answer = await asyncio.shield(heard)
+    except TimeoutError:
+        raise ForecastError(f"it would take longer than {TIME_S:.0f} seconds") from None
+    finally:
+        if not heard.done():  # only then the number is still that of the child
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
+    if answer.startswith(GOOD):
+        return msgspec.msgpack.decode(answer[len(GOOD) :], type=Told)
+    text = answer[:ERROR_BYTES].decode(errors="replace")
+    for mark, kind in REFUSALS.items():
+        if text.startswith(mark):
+            raise kind(text[1:])
+    raise ForecastError(f"the forecast failed: {text or 'its process was ended'}")
+
+
+def _work(state: State, past: Past, now_ms: int, question: Question, pipe: int) -> None:
+    """Ends by itself if the node has gone, or if it takes what the node needs."""
+    resource.setrlimit(resource.RLIMIT_CPU, (round(TIME_S), round(TIME_S)))
+    with contextlib.suppress(OSError):  # there is no such file but on Linux
+        pages = int(Path("/proc/self/statm").read_text().split()[0])
+        most = pages * resource.getpagesize() + MORE_BYTES_MAX
+        resource.setrlimit(resource.RLIMIT_AS, (most, most))
+    _write(_told(state, past, now_ms, question), pipe)
+
+
+def _told(state: State, past: Past, now_ms: int, question: Question) -> bytes:
+    try:
+        return GOOD + msgspec.msgpack.encode(forecast(state, past, now_ms, question))
+    except tuple(REFUSALS.values()) as error:
+        mark = next(mark for mark, kind in REFUSALS.items() if isinstance(error, kind))
+        return f"{mark}{error}".encode()
+
+
+def _write(answer: bytes, pipe: int) -> None:
+    left = memoryview(answer)
+    while left:
+        left = left[os.write(pipe, left) :]
+
+
+def _hear(reader: int, child: int) -> bytes:
+    with os.fdopen(reader, "rb") as answer:
+        told = answer.read()
+    os.waitpid(child, 0)
+    return told

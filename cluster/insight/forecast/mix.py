@@ -1,0 +1,46 @@
+"""What new jobs will be like: the sums of the history know no keys, locks and priorities, so new
+ones are taken to have those of the jobs that are there."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import accumulate
+
+from cluster.history.totals import HOUR_MS
+from cluster.insight.forecast.arrivals import Lane
+
+DRAWS_MAX = 16  # from jobs that come together
+GOLDEN = (5**0.5 - 1) / 2  # its multiples spread evenly, wherever one stops
+
+
+class Mix:
+    """Kinds of jobs by queue and task."""
+
+    def __init__(self) -> None:
+        self._seen: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+        self._new: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+        self._sums: dict[Lane, tuple[list[int], list[int]]] = {}
+        self._drawn = 0
+
+    def see(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
+        """So many of this kind are there. Those of the last hour tell more than what was left over
+        of earlier ones, of which there may be many."""
+        self._seen[lane][kind] += jobs
+        if -HOUR_MS < due_ms <= 0:
+            self._new[lane][kind] += jobs
+
+    def draw(self, lane: Lane, jobs: int) -> Iterator[tuple[int, int]]:
+        """Kinds for so many new jobs, and how many are of each; nothing if none is there."""
+        if lane not in self._seen:
+            return
+        if lane not in self._sums:
+            seen = self._new.get(lane) or self._seen[lane]
+            self._sums[lane] = [*seen], [*accumulate(seen.values())]
+        kinds, sums = self._sums[lane]
+        draws = min(jobs, DRAWS_MAX) if len(kinds) > 1 else 1
+        for draw in range(draws):
+            self._drawn += 1
+            at = bisect(sums, self._drawn * GOLDEN % 1 * sums[-1])
+            yield kinds[at], jobs // draws + (draw < jobs % draws)

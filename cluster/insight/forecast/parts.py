@@ -1,0 +1,249 @@
+"""What has an end that somebody waits for: runs of schedules, workflows, and jobs behind others."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Container
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from cluster.insight.forecast.kinds import Kinds
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from cluster.machine.tables import ScheduleRow
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import Step, Workflow
+from cluster.policy.forecast import ENDLESS, Part
+from cluster.policy.timing import TimingError, next_occurrence
+
+PARTS_MAX = 20_000
+RUNS_MAX = 5_000  # of schedules, whose times are looked up one by one
+RUNS_MIN = 2  # of each
+
+
+class Named(Struct):
+    """Whose end is told. Times as in an outlook; `due_ms`: when it must have ended. `queues` are
+    all that it needs; `waits_for`: why nobody can know its end. The run of a schedule has a
+    `job_id` once it is there, `needs` the queues of what it waits for, and may rest on `guesses`
+    about that."""
+
+    what: Literal["schedule", "workflow"]
+    name: str
+    queues: tuple[str, ...]
+    part: int
+    start_ms: float
+    due_ms: float | None = None
+    waits_for: str = ""
+    job_id: int = 0
+    needs: tuple[str, ...] = ()
+    guesses: tuple[str, ...] = ()
+
+
+class Parts:
+    """Of a state at this moment. `of_job` has the part of each job that belongs to one."""
+
+    def __init__(self, state: State, kinds: Kinds, now_ms: int, horizon_ms: float) -> None:
+        self._state, self._kinds = state, kinds
+        self._now_ms, self._horizon_ms = now_ms, horizon_ms
+        self.all: list[Part] = []
+        self.named: list[Named] = []
+        self.workflows: dict[int, Named] = {}  # by id
+        self.of_job: dict[int, int] = {}
+        self._ranges: list[tuple[int, int, int]] = []  # first, behind the last, part
+        self.more: list[tuple[int, float, float]] = []  # kind, first, every: runs without a part
+        self.is_cut = False  # there are more than are looked at
+
+    def add(self, part: Part) -> int:
+        self.all.append(part)
+        return len(self.all) - 1
+
+    @property
+    def has_ranges(self) -> bool:
+        """Whether some jobs belong to a part because of their numbers."""
+        return bool(self._ranges)
+
+    def edges(self) -> set[int]:
+        """The ids at which `find` may give something else than for the one before."""
+        of_ranges = (edge for first, end, _ in self._ranges for edge in (first, end))
+        return {*self.of_job, *(job_id + 1 for job_id in self.of_job), *of_ranges}
+
+    def _in_range(self, job_id: int) -> int:
+        at = bisect_right(self._ranges, (job_id, ENDLESS, 0))
+        if at and job_id < self._ranges[at - 1][1]:
+            return self._ranges[at - 1][2]
+        return -1
+
+    def find(self, job_id: int) -> int:
+        """The part of a job, -1 if its end matters to nobody."""
+        found = self.of_job.get(job_id, -1)
+        return found if found >= 0 or not self._ranges else self._in_range(job_id)
+
+    def _watch(self, job_id: int) -> int:
+        """The same of a job that something waits for."""
+        found = self.find(job_id)
+        if found < 0:
+            found = self.of_job[job_id] = self.add(Part())
+        return found
+
+    def watch_all(self, job_ids: list[int]) -> set[int]:
+        """The parts of many jobs; those that have none get one together."""
+        parts = {job_id: self.find(job_id) for job_id in sorted(job_ids)}
+        found, ranges = {*parts.values()} - {-1}, list[list[int]]()
+        for job_id in (job_id for job_id, part in parts.items() if part < 0):
+            if ranges and ranges[-1][1] == job_id:
+                ranges[-1][1] += 1
+            else:
+                ranges.append([job_id, job_id + 1])
+        if ranges:
+            found.add(number := self.add(Part()))
+            self._ranges += [(first, end, number) for first, end in ranges]
+            self._ranges.sort()
+        return found
+
+    # -- schedules -------------------------------------------------------------------------------
+
+    def read_schedules(self, without: Container[tuple[str, str]]) -> None:
+        tables = self._state.tables
+        count = len(tables.schedules)
+        left = max(RUNS_MAX // max(count, 1), RUNS_MIN)
+        for row in tables.schedules.values():
+            if ("schedule", row.id) in without or ("queue", row.spec.queue) in without:
+                continue
+            self._kinds.learn_priority(row.spec.queue, row.spec.name, row.spec.priority)
+            if len(self.all) >= PARTS_MAX:
+                self.is_cut = True
+                return
+            self._read_schedule(row, left)
+
+    def _read_schedule(self, row: ScheduleRow, most: int) -> None:
+        spec, now_ms = row.spec, self._now_ms
+        kind = self._kinds.of(spec.queue, spec.name, spec.priority)
+        fires_ms = self._fires_ms(row, most)
+        if row.last_job_id and self._state.tables.jobs.get(row.last_job_id) is not None:
+            next_ms = fires_ms[0] - now_ms if fires_ms else None
+            self._name_run(row, self._watch(row.last_job_id), row.last_fire_ms - now_ms, next_ms)
+            self.named[-1].job_id = row.last_job_id
+        for place, fire_ms in enumerate(fires_ms):
+            due_ms = fire_ms - now_ms
+            if due_ms >= self._horizon_ms:
+                return
+            part = self.add(Part(lots=((kind, 1),), due_ms=due_ms))
+            next_ms = fires_ms[place + 1] - now_ms if place + 1 < len(fires_ms) else None
+            self._name_run(row, part, due_ms, next_ms)
+        if len(fires_ms) > most:  # others come at the pace of these
+            every_ms = max((fires_ms[-1] - fires_ms[0]) / most, 1.0)
+            self.more.append((kind, fires_ms[-1] - now_ms + every_ms, every_ms))
+
+    def _fires_ms(self, row: ScheduleRow, most: int) -> list[int]:
+        """The next runs up to the first behind the horizon; one more than `most` if there are."""
+        if row.paused or not row.next_fire_ms:
+            return []
+        end_ms, found = self._now_ms + self._horizon_ms, [row.next_fire_ms]
+        calendars, at_ms = views.calendar_days(self._state), row.next_nominal_ms or found[0]
+        left = row.max_executions - row.executions if row.max_executions else most + 1
+        while found[-1] < end_ms and len(found) <= min(most, left - 1):
+            try:
+                coming = next_occurrence(row.plan, row.id, at_ms, calendars)
+            except TimingError:
+                break
+            if coming is None:
+                break
+            at_ms = coming.nominal_ms
+            found.append(coming.fire_ms)
+        return found
+
+    def _name_run(self, row: ScheduleRow, part: int, at_ms: float, next_ms: float | None) -> None:
+        due_ms = at_ms + row.total_timeout_ms if row.total_timeout_ms else next_ms
+        self.named.append(Named("schedule", row.id, (row.spec.queue,), part, at_ms, due_ms))
+
+    # -- workflows -------------------------------------------------------------------------------
+
+    def read_workflows(self) -> None:
+        for flow in self._state.tables.workflows.by_id.values():
+            if flow.state == lifecycle.RUNNING:
+                if len(self.all) + len(flow.steps) > PARTS_MAX:
+                    self.is_cut = True
+                    break
+                self._read_workflow(flow)
+        self._ranges.sort()
+
+    def _read_workflow(self, flow: Workflow) -> None:
+        numbers = [self.add(Part()) for _ in flow.steps]
+        waits_for = (
+            "it is paused" if flow.paused_ms else "it is being undone" if flow.undoes else ""
+        )
+        for plan, step, number in zip(flow.plans, flow.steps, numbers, strict=True):
+            part = self.all[number]
+            if step.is_over:
+                continue
+            part.after = tuple(numbers[edge.step] for edge in plan.after)
+            fails = [edge.on == "failure" for edge in plan.after]
+            if fails and all(fails):
+                continue  # it is expected to be left out
+            if plan.wait is not None:
+                event = self._read_wait(plan, step, part)
+                waits_for = waits_for or event
+            elif plan.has_job:
+                self._read_step(plan, step, number)
+            if step.state == lifecycle.RUNNING:
+                part.after = ()
+        queues = tuple(sorted({plan.spec.queue for plan in flow.plans if plan.has_job}))
+        whole = self.add(Part(after=tuple(numbers)))
+        due_ms = flow.deadline_ms - self._now_ms if flow.deadline_ms else None
+        start_ms = flow.created_ms - self._now_ms
+        name = flow.name or str(flow.id)
+        self.workflows[flow.id] = Named(
+            "workflow", name, queues, whole, start_ms, due_ms, waits_for
+        )
+        self.named.append(self.workflows[flow.id])
+
+    def _read_wait(self, plan: StepPlan, step: Step, part: Part) -> str:
+        wait = plan.wait
+        assert wait is not None
+        if step.state == lifecycle.RUNNING and step.due_ms:
+            part.due_ms = step.due_ms - self._now_ms
+        elif wait.until_ms:
+            part.due_ms = wait.until_ms - self._now_ms
+        else:
+            part.lasts_ms = wait.limit_ms
+        return f"it waits for the event {wait.event}" if wait.event else ""
+
+    def _read_step(self, plan: StepPlan, step: Step, number: int) -> None:
+        spec, part = plan.spec, self.all[number]
+        if step.job_id:
+            self.of_job[step.job_id] = number
+        for first, (count, _) in step.runs.items():
+            self._ranges.append((first, first + count, number))
+        jobs = step.unbegun
+        if step.state == lifecycle.SCHEDULED:
+            jobs = jobs or (len(msgspec.json.decode(plan.items)) if plan.items else 1)
+        if jobs:
+            kind = self._kinds.of(spec.queue, spec.name, spec.priority)
+            part.lots = ((kind, jobs),)
+
+    # -- jobs behind others ----------------------------------------------------------------------
+
+    def read_dependents(self) -> None:
+        """Each group waits for jobs before it, whose own groups have been read by then."""
+        jobs = self._state.tables.jobs
+        for row in self._state.tables.dependents.rows():
+            if len(self.all) >= PARTS_MAX:
+                self.is_cut = True
+                return
+            first = jobs.get(row.first)
+            if first is None:
+                continue
+            spec = first.kind.spec
+            kind = self._kinds.of(spec.queue, spec.name, spec.priority)
+            after = tuple(self._watch(each) for each in row.open if each in jobs)
+            due_ms = row.run_at_ms - self._now_ms if row.run_at_ms else 0.0
+            number = self.add(Part(after, ((kind, row.count),), due_ms))
+            own = self.find(row.first)
+            if own >= 0:  # a step of a workflow that waits for more than its steps
+                self.all[own].after = (*self.all[own].after, number)
+            else:
+                self._ranges.append((row.first, row.first + row.count, number))
+                self._ranges.sort()

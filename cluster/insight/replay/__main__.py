@@ -1,0 +1,217 @@
+"""`python -m cluster.insight.replay`: answers questions about the log, outside the cluster.
+
+Prints JSON. Exit codes: 0 done; 1 nothing was found, an incident's trouble is still there, or the
+data is no good; 2 wrong arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from cluster.backup import BackupError
+from cluster.backup.logs import utc
+from cluster.backup.writable import require_writable
+from cluster.machine.levels import HIGHEST_LEVEL
+from quorate.wire.own_folders import OwnFolder
+from quorate.wire.parsing.moments_of_day import MomentError, past_moment
+
+from .acts import Act
+from .bisect import Found, Range, find
+from .conditions import ConditionError, parse_condition
+from .guess import guess
+from .incident import export, unpack
+from .masking import Masks
+from .quiet import Quiet, with_quiet_end
+from .record import Record, leading_to, open_record
+from .rehearsal import Mark, rehearse
+from .words import words_of
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs one command; returns the exit code."""
+    args = _parser().parse_args(argv)
+    gc.freeze()
+    try:
+        with OwnFolder("quorate-past-") as folder:
+            told, code = args.run(args, folder)
+    except (ConditionError, MomentError) as error:
+        print(f"quorate: {error}", file=sys.stderr)
+        return 2
+    except (BackupError, OSError) as error:
+        print(f"quorate: {error}", file=sys.stderr)
+        return 1
+    print(msgspec.json.encode(told).decode())
+    return int(code)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser("python -m cluster.insight.replay", description=__doc__)
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    search = commands.add_parser("bisect", help="the entry by which a trouble began")
+    search.set_defaults(run=_bisect)
+    search.add_argument("--until", required=True)
+    save = commands.add_parser("export", help="an incident as a file")
+    save.set_defaults(run=_export)
+    save.add_argument("--until", help="else the worst that is seen")
+    save.add_argument("--into", required=True, type=Path)
+    save.add_argument("--open", action="store_true")
+    again = commands.add_parser("run", help="whether an incident's trouble is still there")
+    again.set_defaults(run=_run)
+    again.add_argument("file", type=Path)
+    ahead = commands.add_parser("rehearse", help="whether this release books the log as it was")
+    ahead.set_defaults(run=_rehearse)
+    ahead.add_argument("data", help="as for bisect")
+    ahead.add_argument("--marks", default="[]", help="JSON: what nodes tell of their digests")
+    ahead.add_argument("--state", help="a backup that the log leads to, to compare with")
+    for each in (search, save):
+        text = "data folder of a node, or backups with their kept log; else it only checks the rest"
+        each.add_argument("data", nargs="?", help=text)
+        each.add_argument("--from", dest="since", default="")
+        each.add_argument("--to", default="")
+        text = "the log has no entry between these epoch milliseconds"
+        each.add_argument("--quiet", nargs=2, type=int, default=(), help=text)
+    return parser
+
+
+def _range(args: argparse.Namespace) -> Range:
+    """Of what is asked, which is right then."""
+    if args.until is not None:
+        parse_condition(args.until)
+    from_ms = _ms(args.since) if args.since else 0.0
+    to_ms = _ms(args.to) if args.to else float("inf")
+    if from_ms >= to_ms:
+        raise MomentError(f"--from {args.since} is not before --to {args.to}")
+    return Range(from_ms, to_ms)
+
+
+def _ms(text: str) -> int:
+    return round(past_moment(text).timestamp() * 1000)
+
+
+def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> Record:
+    """BackupError also if all of it is later than what is wanted."""
+    record = open_record(args.data, scratch)
+    oldest = record.starts[0].at_ms
+    if wanted.to_ms < oldest:
+        raise BackupError(
+            f"{record.where} reaches back to {utc(oldest)} only: give a folder of backups with "
+            "their log"
+        )
+    return with_quiet_end(record, wanted.to_ms, Quiet(*args.quiet))
+
+
+def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
+    wanted = _range(args)
+    if args.data is None:
+        return {}, 0
+    record = _opened(args, wanted, scratch)
+    told = told_of(record, args.until, wanted)
+    return told, int(not told["found"])
+
+
+def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
+    wanted = _range(args)
+    _require_place(args.into)
+    if args.data is None:
+        return {}, 0
+    record = _opened(args, wanted, scratch)
+    masks = None if args.open else Masks()
+    until = args.until or guess(record, wanted)
+    incident = export(record, until, wanted, args.into, scratch, masks)
+    with OwnFolder("quorate-past-") as folder:
+        told = told_of_incident(args.into, folder)
+    return {
+        "to_file": str(args.into),
+        **msgspec.to_builtins(incident),
+        "shows_it": _is_there(told),
+        "log_from": utc(record.starts[0].at_ms),
+    }, 0
+
+
+def _require_place(file: Path) -> None:
+    """Raises BackupError where the file could not be written in the end."""
+    if file.is_dir():
+        raise BackupError(f"{file} is a folder: name a file in it")
+    if not file.parent.is_dir():
+        raise BackupError(f"{file} cannot be written: there is no folder {file.parent}")
+    try:
+        require_writable(file.parent)
+    except OSError as error:
+        raise BackupError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
+    told = told_of_incident(args.file, scratch)
+    return told, int(_is_there(told))
+
+
+def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
+    marks = msgspec.json.decode(args.marks, type=list[Mark])
+    record = open_record(args.data, scratch)
+    if args.state:
+        record = leading_to(record, args.state, scratch)
+    found = rehearse(record, marks)
+    told = msgspec.to_builtins(found)
+    told |= {"good": found.is_good, "level_known": HIGHEST_LEVEL, "at": utc(found.at_ms)}
+    return told, int(not found.is_good)
+
+
+def _is_there(told: dict[str, Any]) -> bool:
+    return bool(told["found"] or told["already_at"])
+
+
+def told_of_incident(file: Path, scratch: Path) -> dict[str, Any]:
+    """Whether its trouble is there, as this release books its log: another one may have mended it.
+    BackupError."""
+    incident, folder = unpack(file, scratch)
+    differs: list[int] = []
+    record = open_record(str(folder), scratch)._replace(is_strict=False, differs=differs)
+    told = told_of(record, incident.until, Range(0, float("inf")))
+    return told | {"release": incident.release, "differs_from": differs[0] if differs else None}
+
+
+def told_of(record: Record, until: str, wanted: Range) -> dict[str, Any]:
+    """For people and programs: `found`, or else `already_at`, if it was so from the beginning."""
+    found = find(record, until, wanted)
+    told: dict[str, Any] = {"until": until, "log_from": utc(record.starts[0].at_ms)}
+    if isinstance(found, Found):
+        return told | {
+            "found": True,
+            "already_at": None,
+            "at": utc(found.at_ms),
+            "index": found.index,
+            "times": found.times,
+            "first_at": utc(found.first_ms),
+            "did": [_told(act) for act in found.did],
+            "before": [_told(act) for act in found.before],
+            "submitted": [each._asdict() for each in found.arrived],
+        }
+    since = utc(found.already_ms) if found.already_ms else None
+    before = [_told(act) for act in found.before]
+    if wanted.from_ms > record.starts[0].at_ms:
+        told["looked_from"] = utc(round(wanted.from_ms))
+    return told | {"found": False, "already_at": since, "before": before, "alike": found.alike}
+
+
+def _told(act: Act) -> dict[str, Any]:
+    return {
+        "at": utc(act.at_ms),
+        "by": act.by or None,
+        "what": words_of(act),
+        "index": act.index or None,
+        "action": act.action,
+        "target": act.target,
+        "before": act.before,
+        "after": act.after,
+    }
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,162 @@
+"""Which pools of workers there are, and which of them would take a job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Set
+from itertools import chain
+from typing import NamedTuple
+
+from cluster.insight.scaling.same_code import LabelledPools, SameCode
+from cluster.machine.base.steps import Steps
+from cluster.machine.model import WorkerSpec
+from cluster.machine.state import State
+from cluster.machine.time.coming import Kind
+from cluster.machine.workers.placement import RESOURCE, Wants, has, suits
+from cluster.machine.workers.pools import PastPools, PoolKey, pool_of
+
+PORTION = 50  # workers; others may run before the next ones
+ANY = "*"
+SLOTS = 16  # of a worker that nobody has seen yet: as many as by default
+
+
+class Pool:
+    """Workers that come and go as one. `past_slots`: of one that has left; 0: none was ever
+    there."""
+
+    def __init__(self, key: PoolKey, past_slots: int = 0) -> None:
+        self.key = key
+        self.workers = self.slots = self.busy = 0
+        self.newest_ms = 0  # when the last one came
+        self.past_slots = past_slots
+
+    def slots_each(self, assumed: int = 0) -> float:
+        """`assumed`: as long as there has been no worker; 0: as many as by default."""
+        return self.slots / self.workers if self.workers else self.past_slots or assumed or SLOTS
+
+
+class Offer(NamedTuple):
+    """What some workers of a pool take. What suits several goes where least else is offered, so
+    that a plain job buys no GPU."""
+
+    rank: tuple[object, ...]
+    pool: Pool
+    queues: frozenset[str]
+    labels: Mapping[str, str]
+
+    def takes(self, queue: str, wants: Wants | None) -> bool:
+        is_served = queue in self.queues or ANY in self.queues
+        return is_served and (wants is None or suits(self.labels, wants))
+
+    def slots_for(self, wants: Wants | None) -> float:
+        """How many slots one such job costs: while it runs, others may stay free for want of
+        resources."""
+        each = self.pool.slots_each()
+        amounts = wants.resources if wants is not None else ()
+        fits = min((has(self.labels, name) // much for name, much in amounts if much), default=0)
+        return max(each / fits, 1.0) if fits else 1.0
+
+
+class Crews:
+    """All pools. `running_s`: by task, how long the oldest job of some worker has run."""
+
+    def __init__(self) -> None:
+        self.pools: dict[PoolKey, Pool] = {}
+        self.running_s: dict[str, float] = {}
+        self._offers: dict[str, list[Offer]] = {}  # by task
+        self._past: dict[str, list[Offer]] = {}  # of those that have left, or are about to
+        self._past_queues: dict[str, list[Offer]] = {}
+        self._queues: set[str] = set()  # that somebody serves now
+        self._seen: set[tuple[object, ...]] = set()
+
+    def taker(self, kind: Kind) -> Offer | None:
+        """Whose job it is: of those that are there, or else of those that have left. None: more
+        workers would not help."""
+        for offers in (self._offers, self._past):
+            for offer in offers.get(kind.name, ()):
+                if offer.takes(kind.queue, kind.wants):
+                    return offer
+        if kind.queue in self._queues or ANY in self._queues:
+            return None
+        return self._newcomer(kind)
+
+    def _newcomer(self, kind: Kind) -> Offer | None:
+        """Nobody serves the queue, and nobody has ever offered the task: the next release of those
+        who served the queue last will, or else a pool of its own."""
+        for offer in chain(self._past_queues.get(kind.queue, ()), self._past_queues.get(ANY, ())):
+            if offer.takes(kind.queue, kind.wants):
+                return offer
+        if kind.wants is not None:
+            return None
+        key = "", (kind.queue,), ()
+        pool = self.pools.setdefault(key, Pool(key))
+        return Offer((), pool, frozenset(key[1]), {})
+
+    def others(self, kind: Kind, taker: Offer) -> Iterator[Pool]:
+        """Pools that are there and would take such jobs as well."""
+        for offer in self._offers.get(kind.name, ()):
+            if offer.pool is not taker.pool and offer.takes(kind.queue, kind.wants):
+                yield offer.pool
+
+    def of_task(self, name: str) -> Iterator[Pool]:
+        return (offer.pool for offer in self._offers.get(name, ()))
+
+    def _add(self, key: PoolKey, spec: WorkerSpec, asked: Set[str], *, is_past: bool) -> Pool:
+        pool = self.pools.get(key)
+        if pool is None:
+            pool = self.pools[key] = Pool(key, spec.slots)
+        labels = {name: spec.labels[name] for name in asked if name in spec.labels}
+        offer = key, spec.queues, spec.tasks, tuple(sorted(labels.items())), is_past
+        if offer not in self._seen:
+            self._seen.add(offer)
+            resources = sum(name.startswith(RESOURCE) for name in spec.labels)
+            rank = resources, ANY in spec.queues, len(spec.queues), len(spec.tasks), key
+            found = Offer(rank, pool, frozenset(spec.queues), labels)
+            for name in spec.tasks:
+                (self._past if is_past else self._offers).setdefault(name, []).append(found)
+            for queue in spec.queues if is_past else ():
+                self._past_queues.setdefault(queue, []).append(found)
+        return pool
+
+
+def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
+    """`asked` are the labels that some job wants or avoids."""
+    found, same, jobs = Crews(), SameCode(), state.tables.jobs
+    rows = list(state.tables.workers.values())
+    labelled = LabelledPools(state)
+    for count, row in enumerate(rows, 1):
+        if not count % PORTION:
+            yield
+        labelled.add(pool_of(row.spec))
+    past = [each.spec for each in labelled.add_departed(state.tables[PastPools].rows())]
+
+    def key_of(spec: WorkerSpec) -> PoolKey:
+        return labelled.pool(same.pool(pool_of(spec)))
+
+    for count, spec in enumerate(chain((row.spec for row in rows), past), 1):
+        if not count % PORTION:
+            yield
+        same.add(pool_of(spec))
+    for count, row in enumerate(rows, 1):
+        if not count % PORTION:
+            yield
+        pool = found._add(key_of(row.spec), row.spec, asked, is_past=row.draining)
+        if row.draining:  # it takes nothing more
+            continue
+        pool.workers += 1
+        pool.slots += row.spec.slots
+        pool.busy += len(row.running)
+        pool.newest_ms = max(pool.newest_ms, row.registered_ms)
+        found._queues.update(row.spec.queues)
+        oldest = jobs.row(next(iter(row.running))) if row.running else None
+        if oldest is not None:
+            name, ran_s = oldest.kind.spec.name, (now_ms - oldest.started_ms) / 1000
+            found.running_s[name] = max(found.running_s.get(name, 0.0), ran_s)
+    for spec in past:
+        yield
+        found._add(key_of(spec), spec, asked, is_past=True)
+    tables = found._offers, found._past, found._past_queues
+    for count, offers in enumerate([*chain.from_iterable(each.values() for each in tables)]):
+        if not count % PORTION:
+            yield
+        offers.sort(key=lambda offer: offer.rank)
+    return found

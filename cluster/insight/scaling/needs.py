@@ -1,0 +1,123 @@
+"""How many slots each pool needs, so that nothing waits for longer than the target.
+
+A running job keeps its slot for what is left of it, so short ones make room for those that wait and
+long ones do not. What is held back by anything but a lack of workers asks for none.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+
+from cluster.insight.scaling.crews import Crews, Pool
+from cluster.insight.scaling.demand import Limits, Lot
+from cluster.insight.scaling.run_times import RunTimes
+from cluster.machine.base.steps import Steps
+from cluster.machine.state import State
+from cluster.machine.workers.pools import PoolKey
+
+PORTION = 100  # kinds of jobs; others may run before the next ones
+
+
+class Need:
+    """Of one pool."""
+
+    def __init__(self, pool: Pool, lead_ms: int) -> None:
+        self.pool = pool
+        self.lead_ms = lead_ms
+        self.slots = 0.0  # for what waits or will be due
+        self.kept = 0.0  # by what runs now
+        self.waiting = self.due = self.work_s = 0.0
+        self.held = Counter[str]()  # jobs, by the gate that holds them
+
+    @property
+    def wanted_slots(self) -> int:
+        asked = self.kept + self.slots
+        return max(self.pool.busy, math.ceil(round(asked, 2)), int(self.slots > 0))
+
+    def wanted_workers(self, slots: int = 0) -> int:
+        """`slots`: of a worker, as long as there has been none; 0: as many as by default."""
+        return math.ceil(round(self.wanted_slots / self.pool.slots_each(slots), 2))
+
+
+def kept_part(run_s: float, target_s: float) -> float:
+    """Which part of the time until the target a job that runs now keeps its slot, on average."""
+    return run_s / 2 / target_s if run_s <= target_s else 1 - target_s / 2 / run_s
+
+
+def needs(
+    state: State,
+    crews: Crews,
+    lots: Iterable[Lot],
+    times: RunTimes,
+    target_s: float,
+    now_ms: int,
+    lead_ms: Callable[[PoolKey], int],
+) -> Steps[dict[PoolKey, Need]]:
+    found = {pool: Need(pool, lead_ms(key)) for key, pool in crews.pools.items()}
+    held = yield from _keep(state, crews, found, times, target_s)
+    limits = Limits(state, held)
+    shared = Counter[tuple[Pool, Pool]]()  # slots of the first that the second would serve
+    for count, lot in enumerate(lots, 1):
+        if not count % PORTION:
+            yield
+        kind = lot.kind
+        taker = crews.taker(kind)
+        if taker is None:
+            continue
+        pool = taker.pool
+        need = found.get(pool)
+        if need is None:
+            need = found[pool] = Need(pool, lead_ms(pool.key))
+        if lot.due_ms > now_ms + need.lead_ms:
+            continue
+        run_s = times.usual_s(kind.queue, kind.name)
+        asked = min(lot.jobs * run_s / target_s, lot.jobs)
+        let, gate = limits.let(lot, asked, run_s)
+        need.slots += let * taker.slots_for(kind.wants)
+        if kind.wants is None:
+            for other in crews.others(kind, taker):
+                shared[pool, other] += let  # type: ignore[assignment]
+        need.work_s += lot.jobs * run_s
+        if lot.due_ms:
+            need.due += lot.jobs
+        else:
+            need.waiting += lot.jobs
+        if gate:
+            need.held[gate] += round(lot.jobs * (1 - let / asked))
+    _share(found, shared)
+    return {pool.key: need for pool, need in found.items()}
+
+
+def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -> None:
+    """Pools that are busy now go on with what suits them, too: nobody needs to be there twice for
+    it."""
+    for (pool, other), slots in shared.items():
+        need, helper = found[pool], found[other]
+        free = helper.pool.busy - helper.kept - helper.slots
+        moved = min(slots, need.slots, free)
+        if moved > 0:
+            need.slots -= moved
+            helper.slots += moved
+
+
+def _keep(
+    state: State, crews: Crews, found: dict[Pool, Need], times: RunTimes, target_s: float
+) -> Steps[dict[str, float]]:
+    """Books what running jobs keep of their pools, by the mix of tasks that run; the same part by
+    task."""
+    held: dict[str, float] = {}
+    running, kept = Counter[Pool](), dict[Pool, float]()
+    for count, row in enumerate(list(state.tables.task_names.values()), 1):
+        if not count % PORTION:
+            yield
+        if not row.running:
+            continue
+        part = held[row.name] = kept_part(times.of_task(row.name), target_s)
+        for pool in {*crews.of_task(row.name)}:
+            running[pool] += row.running
+            kept[pool] = kept.get(pool, 0.0) + row.running * part
+    for pool, jobs in running.items():
+        found[pool].kept = pool.busy * kept[pool] / jobs
+    return held

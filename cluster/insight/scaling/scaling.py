@@ -1,0 +1,212 @@
+"""What the leader says of its pools. Looked up when somebody asks, in slices, and not too often."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from heapq import nsmallest
+from typing import TYPE_CHECKING, NamedTuple
+from zlib import crc32
+
+from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.slices import Slices
+from cluster.clock import Clock
+from cluster.insight.scaling.crews import crews
+from cluster.insight.scaling.demand import Lot, waiting
+from cluster.insight.scaling.lead import MAX_MS, Lead
+from cluster.insight.scaling.needs import Need, needs
+from cluster.insight.scaling.run_times import Read, RunTimes
+from cluster.insight.scaling.same_code import LabelledPools, SameCode
+from cluster.machine.time.coming import Kind, coming
+from cluster.machine.workers.placement import RESOURCE
+from cluster.machine.workers.pools import PoolKey, pool_of
+from cluster.machine.workers.table import WorkerRow
+from cluster.projections.families import gauge
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+    from cluster.actors.workers.registry import WorkerRegistry
+    from cluster.machine.effects import Effects
+    from cluster.raft_state import RaftState
+
+PAUSE_MS = 1_000
+IDLE_FACTOR = 50  # so at most a fiftieth of the time goes into looking, for each target
+TARGETS_MAX = 5  # that are remembered
+POOLS_SHOWN_MAX = 100  # in metrics
+
+Writer = Callable[[], Iterable["Metric"]]
+Needs = dict[PoolKey, Need]
+
+
+class _Sight(NamedTuple):
+    """`changes`: how often workers had come or changed until then."""
+
+    found: Needs
+    until_ms: int
+    changes: int
+
+
+def names_of(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
+    """By their label, or else by their queues; who would share a name has a number behind it that
+    follows from what the pool takes."""
+    named: dict[str, list[PoolKey]] = {}
+    for key in keys:
+        named.setdefault(key[0] or ",".join(key[1]), []).append(key)
+    return {
+        key: name if len(same) == 1 else f"{name}#{crc32(repr(key).encode()) & 0xFFFF:04x}"
+        for name, same in named.items()
+        for key in same
+    }
+
+
+class Scaling:
+    """One a node; what it says of another leader's workers is as good as its replica."""
+
+    def __init__(
+        self,
+        raft: RaftState,
+        ready: ReadyQueues,
+        registry: WorkerRegistry,
+        clock: Clock,
+        read_totals: Read,
+        target_s: float,
+    ) -> None:
+        self._raft = raft
+        self._ready = ready
+        self._registry = registry
+        self.clock = clock
+        self._target_s = target_s
+        self.times = RunTimes(read_totals, clock)
+        raft.on_effects(self.times.learn, "jobs_finished")
+        self._changes = 0  # of workers
+        raft.on_effects(self._on_workers, "workers_changed")
+        self._lead = Lead()
+        self._sights: dict[float, _Sight] = {}  # by target
+        self._looking = asyncio.Lock()
+        self._releasing = asyncio.Lock()
+        self._refresh: asyncio.Task[Needs] | None = None
+
+    def _on_workers(self, effects: Effects, _index: int) -> None:
+        self._changes += 1
+
+    async def look(self, target_s: float = 0, *, misses_one: bool = False) -> Needs:
+        """What each pool needs so that nothing waits for longer than that; 0: as is set. Who
+        `misses_one` is told anew if workers have come since the last look."""
+        target_s = target_s or self._target_s
+        async with self._looking:
+            sight = self._sights.get(target_s)
+            if (
+                sight is not None
+                and self.clock.monotonic_ms() < sight.until_ms
+                and not (misses_one and sight.changes != self._changes)
+            ):
+                return sight.found
+            changes = self._changes
+            await self.times.refresh()
+            slices = Slices(self.clock)
+            found = await self._find(slices, target_s)
+            if target_s == self._target_s:
+                self._lead.see(found, self._raft.now_ms)
+            self._sights.pop(target_s, None)
+            while len(self._sights) >= TARGETS_MAX:
+                del self._sights[next(iter(self._sights))]
+            pause_ms = max(PAUSE_MS, IDLE_FACTOR * slices.worked_ms)
+            self._sights[target_s] = _Sight(found, self.clock.monotonic_ms() + pause_ms, changes)
+            return found
+
+    async def _find(self, slices: Slices, target_s: float) -> Needs:
+        state, now_ms = self._raft.state, self._raft.now_ms
+        lots = await slices.run(waiting(self._ready, state))
+        soon = await slices.run(coming(state, now_ms + MAX_MS))
+        lots += [Lot(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
+        there = await slices.run(crews(state, _asked(lot.kind for lot in lots), now_ms))
+        self.times.running_s = there.running_s
+        return await slices.run(
+            needs(state, there, lots, self.times, target_s, now_ms, self._lead.of)
+        )
+
+    # -- leaving ---------------------------------------------------------------------------------
+
+    async def release(
+        self, pool: PoolKey, count: int, *, keep: int | None = None
+    ) -> list[WorkerRow]:
+        """Lets so many workers of a pool finish and leave: idle ones first, then those that are
+        free soonest as far as the number of their jobs tells. With `keep` all but so many; the
+        answer has those that were leaving before, so that it is the same when asked again."""
+        async with self._releasing:  # or two requests would send the same ones away
+            leaving, found = list[WorkerRow](), list[WorkerRow]()
+            for row in await self._workers_of(pool):
+                (leaving if row.draining else found).append(row)
+            if keep is not None:
+                count = max(len(found) - keep, 0)
+            # Who came last has loaded least.
+            chosen = nsmallest(count, found, key=lambda row: (len(row.running), -row.id))
+            done = await asyncio.gather(*(self._registry.drain(row.id) for row in chosen))
+            left = [row for row, is_known in zip(chosen, done, strict=True) if is_known]
+            if keep is not None:
+                left += leaving
+            return sorted(left, key=lambda row: row.id)
+
+    async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
+        slices, same = Slices(self.clock), SameCode()
+        rows = list(self._raft.state.tables.workers.values())
+        if pool[0]:
+            return await self._labelled(pool, rows, slices)
+        same.add(pool)
+        for row in rows:
+            await slices.step()
+            same.add(pool_of(row.spec))
+        found, key = list[WorkerRow](), same.pool(pool)
+        for row in rows:
+            await slices.step()
+            if same.pool(pool_of(row.spec)) == key:
+                found.append(row)
+        return found
+
+    async def _labelled(
+        self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
+    ) -> list[WorkerRow]:
+        """The workers of a labelled pool. The caller's key was checked against the pool's queues,
+        so a worker that has just come with other queues is left out."""
+        labelled, queues, found = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
+        owner = labelled.owner(pool)
+        for row in rows:
+            await slices.step()
+            if queues.issuperset(row.spec.queues) and labelled.owner(pool_of(row.spec)) == owner:
+                found.append(row)
+        return found
+
+    # -- metrics ---------------------------------------------------------------------------------
+
+    def take(self) -> Writer:
+        """What was found last; who asks has the next answer looked up."""
+        if not self._raft.is_leader:
+            return lambda: ()
+        if self._refresh is None or self._refresh.done():
+            self._refresh = asyncio.create_task(self.look())
+        sight = self._sights.get(self._target_s)
+        return lambda: _metrics(sight.found) if sight is not None else ()
+
+
+def _asked(kinds: Iterable[Kind]) -> set[str]:
+    """The labels that decide who may take one of these."""
+    found = set[str]()
+    for wants in {kind.wants for kind in kinds if kind.wants is not None}:
+        found.update(name for name, _ in (*wants.requires, *wants.avoids))
+        found.update(RESOURCE + name for name, _ in wants.resources)
+    return found
+
+
+def _metrics(found: Needs) -> Iterable[Metric]:
+    slots = gauge("quorate_pool_slots", "Slots of a pool of workers", labels=["pool", "kind"])
+    workers = gauge("quorate_pool_workers", "Workers of a pool", labels=["pool", "kind"])
+    names = names_of(found)
+    for key in nsmallest(POOLS_SHOWN_MAX, names, key=names.__getitem__):
+        need, name = found[key], names[key]
+        slots.add_metric([name, "wanted"], need.wanted_slots)
+        slots.add_metric([name, "present"], need.pool.slots)
+        slots.add_metric([name, "busy"], need.pool.busy)
+        workers.add_metric([name, "wanted"], need.wanted_workers())
+        workers.add_metric([name, "present"], need.pool.workers)
+    return [slots, workers]

@@ -1,0 +1,1 @@
+from quorate.worker.embedding import *

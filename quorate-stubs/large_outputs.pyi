@@ -1,0 +1,1 @@
+from quorate.clients.large_outputs import *

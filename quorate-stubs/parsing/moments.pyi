@@ -1,0 +1,1 @@
+from quorate.wire.parsing.moments import *

@@ -1,0 +1,456 @@
+"""The application object: collects tasks and schedules, and submits jobs.
+
+Holds no connection until the first call that needs one, so importing a module with tasks costs
+nothing and reaches nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
+from weakref import WeakSet
+
+from msgspec import UNSET
+
+from ..clients.client import Client
+from ..clients.durations import Duration, to_seconds
+from ..clients.handle import Handle
+from ..clients.requests import (
+    JobRequest,
+    Priority,
+    Retry,
+    SubmitOptions,
+    Successor,
+    job_request,
+)
+from ..clients.resources.schedules import ScheduleSpec
+from ..clients.schedule_options import ScheduleOptions, schedule_fields
+from ..clients.sync import LoopThread, Runner, SyncHandle, blocking_view
+from ..clients.transport import node_list
+from ..errors import TaskDefinitionError
+from ..wire.schedules import ScheduleView
+from . import declared
+from .callables import as_function
+from .definitions import (
+    check_function,
+    check_payload,
+    check_schedule,
+    check_task,
+    check_timing,
+)
+from .hooks import Hooks
+from .keyed import is_computed
+from .kinds import Kind, kind_of
+from .outbox_option import submit_to_outbox, submit_to_outbox_sync
+from .reactions import Reaction, ReactionOptions, begun_by
+from .tasks import Task
+from .worker_defaults import WorkerDefaults, WorkerFlags
+
+if TYPE_CHECKING:
+    from ..clients.resources.locks import Lock
+    from ..clients.resources.messages import Messages
+    from ..clients.sync_types import SyncMessages
+    from .batches import Batch
+    from .chains import Chain, Group, Link
+    from .flows import Flow
+    from .task_types import BatchDecorator, TaskDecorator, TaskOptions
+    from .templates import DeclaredTemplate, TemplateOptions
+
+T = TypeVar("T", bound=Task[Any])
+Work = TypeVar("Work", bound="Task[Any] | Flow")
+
+JOB_TIMEOUT_SECONDS = 3600
+"""That of a job which names none, unless the cluster's settings say otherwise."""
+
+# All applications of this process, and who hears of new ones: tests need no configuration.
+MADE: WeakSet[Scheduler] = WeakSet()
+ON_MADE: list[Callable[[Scheduler], None]] = []
+
+AnyJob = JobRequest | tuple[str, Any] | Mapping[str, Any]
+
+
+class Scheduler:
+    """An application: its tasks, its schedules and the cluster they go to.
+
+    `nodes`: base URLs as a list or comma string; default QUORATE_NODES, then the local ports.
+    `key`: where the cluster asks for one; default QUORATE_KEY, then the file QUORATE_KEY_FILE.
+    `large_outputs`: where workers leave them; default QUORATE_LARGE_OUTPUTS.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        retry_seconds: float | None = None,
+        key: str | None = None,
+        large_outputs: str | None = None,
+    ) -> None:
+        self.nodes = node_list(nodes)
+        self.key = key
+        self._retry_seconds = retry_seconds
+        self._large_outputs = large_outputs
+        self.client = self._new_client()
+        self.tasks: dict[str, Task[Any]] = {}
+        self.schedules: list[ScheduleSpec] = []
+        self.reactions: list[Reaction] = []
+        self.templates: dict[str, DeclaredTemplate] = {}
+        self.hooks = Hooks()
+        self.queues: set[str] = set()  # that its workers serve beside those that its tasks name
+        self.worker_defaults = WorkerDefaults()
+        self.name = ""  # module:name, where `quorate` has loaded it by that
+        self.module: str = sys._getframe(1).f_globals.get("__name__", "")  # that makes it
+        self._sync: tuple[Client, LoopThread] | None = None
+        self._sync_lock = threading.Lock()
+        MADE.add(self)
+        for tell in ON_MADE:
+            tell(self)
+
+    def _load_tasks(self) -> None:
+        """For a subclass whose tasks are declared elsewhere: adds those that are missing here."""
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        """Called once by `quorate worker`, before its event loop exists. A subclass returns True if
+        pool processes are to be forked from the state that it leaves."""
+        return False
+
+    def _new_client(self) -> Client:
+        return Client(
+            self.nodes,
+            retry_seconds=self._retry_seconds,
+            key=self.key,
+            large_outputs=self._large_outputs,
+        )
+
+    def use_nodes(self, nodes: str | Sequence[str]) -> None:
+        """Points the application at another cluster; for whoever loads it, before its first call.
+
+        `quorate worker --nodes` does this, so that jobs which submit jobs reach the same cluster.
+        """
+        self.nodes = node_list(nodes)
+        self.client = self._new_client()
+        with self._sync_lock:
+            sync, self._sync = self._sync, None
+        if sync is not None:
+            sync[1].stop()
+
+    @overload
+    def task(
+        self, name: str | None = None, *, batch: Batch, **options: Unpack[TaskOptions]
+    ) -> BatchDecorator: ...
+    @overload
+    def task(
+        self, name: str | None = None, *, batch: None = None, **options: Unpack[TaskOptions]
+    ) -> TaskDecorator: ...
+    def task(
+        self,
+        name: str | None = None,
+        *,
+        queue: str | None = None,
+        priority: Priority | None = None,
+        max_retries: int | None = None,
+        retry: Retry | str | Mapping[str, Any] | None = None,
+        timeout: Duration | None = None,
+        total_timeout: Duration | None = None,
+        queue_timeout: Duration | None = None,
+        kind: Kind | None = None,
+        runs_in: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
+        keys: Mapping[str, Any] | None = None,
+        costs: Mapping[str, Any] | None = None,
+        resources: Mapping[str, float] | None = None,
+        requires: Mapping[str, str] | None = None,
+        avoids: Mapping[str, str] | None = None,
+        prefers: Mapping[str, str] | None = None,
+        release: str | None = None,
+        description: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        locks: Sequence[str] | None = None,
+        non_retryable: type[BaseException] | Iterable[type[BaseException]] = (),
+        on_success: Successor | None = None,
+        on_failure: Successor | None = None,
+        batch: Batch | None = None,
+    ) -> Any:
+        """Declares a task; the options are the defaults of its jobs.
+
+        `kind` is "async" for an `async def`, else "thread". `runs_in`: of a container or pod, as in
+        `kind="container", runs_in={"image": "shop:4", "memory": "2GB"}`. Exceptions of a class in
+        `non_retryable` end the job at once. `name` defaults to the name of the function.
+        `batch`: the function is called once for many jobs. `keys` and `costs` may be functions of
+        what the job is called with: `keys={"customer": lambda page: page.customer}`.
+        """
+        if callable(name):
+            raise TaskDefinitionError("write @app.task() with parentheses")
+        given = {
+            "queue": queue,
+            "priority": priority,
+            "max_retries": max_retries,
+            "retry": retry,
+            "timeout": timeout,
+            "total_timeout": total_timeout,
+            "queue_timeout": queue_timeout,
+            "tags": tags,
+            "keys": keys,
+            "costs": costs,
+            "resources": resources,
+            "requires": requires,
+            "avoids": avoids,
+            "prefers": prefers,
+            "release": release,
+            "description": description,
+            "metadata": metadata,
+            "locks": locks,
+            "on_success": on_success,
+            "on_failure": on_failure,
+        }
+        options = {option: value for option, value in given.items() if value is not None}
+        if batch is not None:
+            from .batches import check_batch
+
+            check_batch(batch, kind, JOB_TIMEOUT_SECONDS if timeout is None else timeout)
+        final: tuple[Any, ...] = (non_retryable,)
+        if not isinstance(non_retryable, (type, str)):
+            final = tuple(non_retryable)
+
+        def make(function: Callable[..., Any]) -> Task[Any]:
+            function = as_function(function, name)
+            task: Task[Any] = Task(
+                self,
+                function,
+                name or function.__name__,
+                kind=kind_of(function, kind, runs_in),
+                runs_in=runs_in,
+                options=options,
+                non_retryable=final,
+                is_plain=kind is None and not inspect.iscoroutinefunction(function),
+                batch=batch,
+            )
+            check_task(task.name, options)
+            check_function(function, task.name, final, is_batch=batch is not None)
+            if task.name in self.tasks:
+                raise TaskDefinitionError(f"two tasks are named {task.name!r}")
+            self.tasks[task.name] = task
+            return task
+
+        return make
+
+    def lock(self, name: str, *, ttl: Duration = 30, wait: Duration | None = None) -> Lock:
+        """`async with app.lock("db:42"):`, or `with` in plain functions: one block at a time, in
+        the whole cluster. `wait`: how long to stand in its queue; None: for as long as it takes."""
+        from ..clients.resources.locks import Lock
+
+        return Lock(self.client.locks, name, ttl, wait, self.sync_parts)
+
+    def workflow(self, name: str) -> Flow:
+        """A graph of tasks, declared with `@flow.task(after=...)` and begun with `flow.submit`."""
+        from .flows import Flow
+
+        return Flow(self, name)
+
+    def chain(self, *links: Link) -> Chain:
+        """`await app.chain(find.job("/photos"), shrink, report).submit()`: one after the other. A
+        task gets what the one before it returned, `task.job(...)` what is written there."""
+        from .chains import Chain
+
+        return Chain(self, links)
+
+    def group(self, *links: Link) -> Group:
+        """Jobs side by side; in a chain, the next gets the list of what they returned."""
+        from .chains import Group
+
+        return Group(self, links)
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        id: str | None = None,
+        payload: Any = UNSET,
+        **options: Unpack[ScheduleOptions],
+    ) -> Callable[[T], T]:
+        """Declares that a task runs at a cron expression, in UTC unless a `timezone` is named.
+
+        Goes above `@app.task`, or is called with a task. The id defaults to the task's name. The
+        options are those of `client.schedules.put`; what concerns jobs wins over the task's own.
+        """
+        return self._declaring(id, payload, {**options, "schedule": expression})
+
+    def every(
+        self,
+        interval: Duration,
+        *,
+        id: str | None = None,
+        payload: Any = UNSET,
+        **options: Unpack[ScheduleOptions],
+    ) -> Callable[[T], T]:
+        """Declares that a task runs every `interval`. Used like `cron`."""
+        return self._declaring(id, payload, {**options, "every": to_seconds(interval)})
+
+    def on(
+        self, event: str, *, id: str | None = None, **options: Unpack[ReactionOptions]
+    ) -> Callable[[Work], Work]:
+        """Declares that each event of this name starts a task: `@app.on("payment:*")`.
+
+        Goes above `@app.task`, whose function takes `event`, the name, and `body`, what was sent.
+        Called with a workflow, it begins that. The id defaults to the task's name."""
+
+        def declare(given: Work) -> Work:
+            task = begun_by(self, given)
+            name = id or task.name
+            if any(each.name == name for each in self.reactions):
+                raise TaskDefinitionError(f"two rules of events have the id {name!r}; give another")
+            self.reactions.append(Reaction(name, event, task, options))
+            return given
+
+        return declare
+
+    def template(
+        self,
+        name: str | None = None,
+        *,
+        parameters: Mapping[str, Mapping[str, Any]] | None = None,
+        **options: Unpack[TemplateOptions],
+    ) -> Callable[[Work], Work]:
+        """Declares a template of a task, in versions that people can go back between. Used like
+        `cron`, or called with a workflow. What callers may say follows from the function;
+        `parameters` adds to that: `{"pages": {"maximum": 100, "example": 3}}`."""
+        from .templates import declare
+
+        return declare(self, name, parameters, options)
+
+    def _declaring(
+        self, id: str | None, payload: Any, options: Mapping[str, Any]
+    ) -> Callable[[T], T]:
+        try:
+            check_timing(id or "", schedule_fields(options))
+        except (TypeError, ValueError) as error:
+            raise TaskDefinitionError(str(error)) from error
+
+        def declare(task: T) -> T:
+            self._declare(task, id, payload, options)
+            return task
+
+        return declare
+
+    def _declare(
+        self, task: Task[Any], id: str | None, payload: Any, options: Mapping[str, Any]
+    ) -> None:
+        if not isinstance(task, Task):
+            raise TaskDefinitionError("put @app.cron / @app.every above @app.task")
+        schedule_id = id or task.name
+        if any(spec.id == schedule_id for spec in self.schedules):
+            raise TaskDefinitionError(f"two schedules have the id {schedule_id!r}; give another")
+        check_payload(task, schedule_id, payload)
+        spec = ScheduleSpec(
+            id=schedule_id,
+            name=task.name,
+            payload=payload,
+            options={**task.known_options(payload), **options},
+        )
+        check_schedule(schedule_id, spec)
+        self.schedules.append(spec)
+        self.queues |= {str(options["queue"])} if "queue" in options else set()
+
+    async def sync_schedules(self, client: Client | None = None) -> list[ScheduleView]:
+        """Brings what is declared to the cluster: schedules, templates, and what events start; safe
+        to call any number of times."""
+        return await declared.sync(self, client or self.client)
+
+    async def submit(
+        self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]
+    ) -> Handle[Any]:
+        """Submits by name; the defaults of a task known here apply."""
+        task = self.tasks.get(name)
+        if task is not None:
+            return await task.submit_whole(payload, {**options})
+        outbox = options.pop("outbox", None)
+        if outbox is not None and self.client.has_outbox:
+            return (await submit_to_outbox([job_request(name, payload, options)], outbox))[0]
+        return await self.client.submit(name, payload, **options)
+
+    def submit_sync(
+        self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]
+    ) -> SyncHandle[Any]:
+        """`submit` for code without an event loop."""
+        task = self.tasks.get(name)
+        if task is not None:
+            return task.submit_whole_sync(payload, {**options})
+        outbox = options.pop("outbox", None)
+        if outbox is not None and self.client.has_outbox:
+            return submit_to_outbox_sync([job_request(name, payload, options)], outbox)[0]
+        client, thread = self.sync_parts()
+        return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
+
+    async def submit_many(self, jobs: Iterable[AnyJob], *, outbox: Any = None) -> list[Handle[Any]]:
+        """Submits in one round trip: `task.job(...)`, `(name, payload)` or
+        `{"name": ..., "payload": ..., **options}`. BatchRefused if some were refused.
+
+        `outbox`: a database connection, with whose transaction the jobs commit."""
+        requests = [self._request(job) for job in jobs]
+        if outbox is not None and self.client.has_outbox:
+            return await submit_to_outbox(requests, outbox)
+        return await self.client.submit_many(requests)
+
+    def submit_many_sync(
+        self, jobs: Iterable[AnyJob], *, outbox: Any = None
+    ) -> list[SyncHandle[Any]]:
+        """`submit_many` for code without an event loop."""
+        requests = [self._request(job) for job in jobs]
+        if outbox is not None and self.client.has_outbox:
+            return submit_to_outbox_sync(requests, outbox)
+        client, thread = self.sync_parts()
+        handles = thread.call(client.submit_many(requests))
+        return [SyncHandle(handle, thread) for handle in handles]
+
+    def _request(self, job: AnyJob) -> JobRequest:
+        if isinstance(job, JobRequest):
+            return job
+        options: dict[str, Any] = {}
+        if isinstance(job, tuple) or not isinstance(job, Mapping):
+            name, payload = job
+        else:
+            options = dict(job)
+            name, payload = options.pop("name"), options.pop("payload", UNSET)
+        task = self.tasks.get(name)
+        if task is not None and is_computed(task.options):
+            return task.request(payload, options)
+        return job_request(name, payload, {**(task.options if task else {}), **options})
+
+    def handle(self, job_id: str) -> Handle[Any]:
+        """A handle for a job known by its id."""
+        return self.client.handle(job_id)
+
+    def handle_sync(self, job_id: str) -> SyncHandle[Any]:
+        """`handle` for code without an event loop."""
+        client, thread = self.sync_parts()
+        return SyncHandle(client.handle(job_id), thread)
+
+    @property
+    def messages(self) -> Messages:
+        """Sends messages to jobs, also by key and with their submission, and reads their state."""
+        return self.client.messages
+
+    @property
+    def messages_sync(self) -> SyncMessages:
+        """`messages` for code without an event loop."""
+        return cast("SyncMessages", blocking_view(self.sync_parts, "messages"))
+
+    def sync_parts(self) -> tuple[Client, LoopThread]:
+        """The client for code without an event loop, and the runner of its coroutines."""
+        parts = self._sync
+        if parts is not None and parts[1].is_alive:
+            return parts
+        with self._sync_lock:  # the first calls may come from many threads of a web server
+            if self._sync is None or not self._sync[1].is_alive:
+                client = self._new_client()
+                self._sync = client, Runner(client)
+            return self._sync
+
+    async def close(self) -> None:
+        """Closes the connections, also those of `submit_sync`.
+
+        The application may be used again, as a test suite does that starts it many times."""
+        await self.client.close()
+        self.use_nodes(self.nodes)

@@ -1,0 +1,272 @@
+"""Whether an attempt does nothing but wait for what is saved to come back.
+
+Then it may leave its worker and begin anew later. If anything of it is busy, or a timer of its own
+runs, it has to stay: nobody would go on with that for days. What its tasks wait for is read off
+their coroutines, as asyncio does not tell.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import math
+import sysconfig
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import AsyncExitStack, ExitStack
+from contextvars import Context as Variables
+from itertools import pairwise
+from pathlib import Path
+from types import CodeType, FunctionType, MethodType
+from typing import Any, NamedTuple
+
+from ..context import CURRENT, Context, GetContext
+
+Task = asyncio.Task[Any]
+
+SEEN_SECONDS = 1.0
+BUSY, TIMED, WAITING = range(3)  # TIMED: it waits, but not for ever
+HERE = str(Path(__file__).parent)  # where waits have timers of ours, which go on elsewhere
+PACKAGE = str(Path(__file__).parents[2])
+LIBRARIES = tuple({sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib")})
+WAIT: CodeType = asyncio.tasks._wait.__code__  # type: ignore[attr-defined]
+GROUP_EXITS = {
+    getattr(asyncio.TaskGroup, name).__code__
+    for name in ("__aexit__", "_aexit")
+    if hasattr(asyncio.TaskGroup, name)
+}
+EXITS = ("__exit__", "__aexit__")
+PLAIN_AWAITS = frozenset({"FutureIter", "coroutine_wrapper", "NoneType"})
+CONTAINERS = (list, tuple, set, frozenset, dict, deque)
+
+
+# -- whose task it is ------------------------------------------------------------------------------
+
+
+class _Seen(NamedTuple):
+    """All tasks of a loop at a moment, by the id of the context that began them. Where a thousand
+    functions wait, each would look at those of all others."""
+
+    loop: asyncio.AbstractEventLoop
+    at: float
+    tasks: dict[int, list[Task]]
+
+
+_seen: list[_Seen] = []  # the latest
+
+
+def tasks_of(context: Context, since: float = math.inf) -> list[Task]:
+    """All tasks that were begun by this attempt, the first one among them, as they were after
+    `since`, on the loop's clock. Not those of libraries that nobody here holds or awaits, like the
+    one that cleans a connection pool up: it may serve others, and has no end."""
+    loop = asyncio.get_running_loop()
+    is_new = bool(_seen) and _seen[0].loop is loop and _seen[0].at >= since
+    begun = _seen[0].tasks.get(id(context), []) if is_new else []
+    if not begun or any(task.done() for task in begun):  # which may have begun others
+        _seen[:] = [_Seen(loop, loop.time(), _by_context())]
+        loop.call_later(SEEN_SECONDS, _forget, _seen[0], context=Variables())
+        begun = _seen[0].tasks.get(id(context), [])
+    own = [task for task in begun if not _is_of_library(task)]
+    if len(own) == len(begun):
+        return own
+    held = {id(each) for task in own for each in _held_by(task)}
+    return [*own, *(task for task in begun if id(task) in held and task not in own)]
+
+
+def _forget(seen: _Seen) -> None:
+    if seen in _seen:
+        _seen.remove(seen)
+
+
+def _by_context() -> dict[int, list[Task]]:
+    found: dict[int, list[Task]] = {}
+    for task in asyncio.all_tasks():
+        if (context := _made(_variables(task).get(CURRENT))) is not None:
+            found.setdefault(id(context), []).append(task)
+    return found
+
+
+def _made(get_context: GetContext | None) -> Context | None:
+    """Without making the contexts of other jobs."""
+    run = getattr(get_context, "__self__", None)
+    if run is not None and hasattr(run, "made"):
+        return run.made  # type: ignore[no-any-return]
+    return None if get_context is None else get_context()
+
+
+def _variables(task: Task) -> Variables:
+    if hasattr(task, "get_context"):  # from Python 3.12 on
+        found: Variables = task.get_context()
+        return found
+    held = (each for each in gc.get_referents(task) if isinstance(each, Variables))
+    return next(held, Variables())
+
+
+def _is_of_library(task: Task) -> bool:
+    code = _code_of(task.get_coro())
+    if code is None or code.co_filename.startswith(PACKAGE):
+        return False
+    return code.co_filename.startswith(LIBRARIES)
+
+
+def _held_by(task: Task) -> Iterator[object]:
+    """What the variables of its coroutines have, also in lists and the like."""
+    for step in steps_of(task):
+        for held in _referents(step):
+            yield held
+            if isinstance(held, CONTAINERS):
+                yield from gc.get_referents(held)
+            elif isinstance(held, MethodType):  # of what a `with` statement has entered
+                yield from getattr(held.__self__, "_tasks", ())
+    if (future := _awaited(task)) is not None:
+        yield future
+        yield from getattr(future, "_children", None) or ()
+
+
+# -- what it does ----------------------------------------------------------------------------------
+
+
+def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
+    """WAITING if each of these tasks waits for one of `waits`, or for another of them."""
+    own = {*tasks, *waits}
+    state = WAITING
+    for task in tasks:
+        state = min(state, _state(task, own))
+        if state == BUSY:
+            break
+    return state
+
+
+def _state(task: Task, own: set[Any]) -> int:
+    future, steps = _awaited(task), [*steps_of(task)]
+    if future is None or task.cancelling() or None in steps:
+        return BUSY  # it runs, or will in a moment, or nobody knows
+    ends = _ends(future, steps, own)
+    if not all(_is_known(each, own) for each in ends):
+        return BUSY
+    timed = any(has_timer(held) for step in steps for held in variables_of(step))
+    return TIMED if timed else WAITING
+
+
+def _awaited(task: Task) -> Any:
+    return getattr(task, "_fut_waiter", None)
+
+
+def _is_known(future: Any, own: set[Any]) -> bool:
+    """Whether only something of `own` can end it."""
+    if future in own or future.done():
+        return True
+    children = getattr(future, "_children", None)  # of `asyncio.gather`
+    if children is None:
+        children = [*_shielded(future)]
+    return bool(children) and all(_is_known(child, own) for child in children)
+
+
+def _shielded(future: Any) -> Iterator[Any]:
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        # The inner future has a callback of that function, too, which knows the outer one.
+        if getattr(callback, "__qualname__", "") == "shield.<locals>._outer_done_callback":
+            yield _closure(callback)["inner"]
+
+
+def _ends(future: Any, steps: list[Any], own: set[Any]) -> Iterable[Any]:
+    """What ends this future, if that is a plain one that others complete."""
+    last = steps[-1]
+    code = _code_of(last)
+    if code is WAIT:
+        return [*last.cr_frame.f_locals["fs"]]
+    if code is asyncio.wait_for.__code__:  # before Python 3.12
+        return [last.cr_frame.f_locals["fut"]]
+    if code in GROUP_EXITS:
+        return [*last.cr_frame.f_locals["self"]._tasks]
+    before = steps[-2] if len(steps) > 1 else None
+    if before is not None and _code_of(before).co_name == "_wait_for_one":  # type: ignore
+        return _completed_next(last, before, own) or [future]
+    return [future]
+
+
+def _completed_next(get: Any, wait: Any, own: set[Any]) -> list[Any]:
+    """Of `asyncio.as_completed`, unless it has a timeout."""
+    iterator = wait.cr_frame.f_locals.get("self")
+    if iterator is not None:  # from Python 3.13 on
+        return [] if iterator._timeout_handle is not None else [*iterator._todo]
+    queue = get.cr_frame.f_locals.get("self")
+    for each in own:
+        for callback, _ in getattr(each, "_callbacks", None) or ():
+            if getattr(callback, "__name__", "") == "_on_completion":
+                cells = _closure(callback)
+                if cells.get("done") is queue:
+                    return [] if cells.get("timeout_handle") is not None else [*cells["todo"]]
+    return []
+
+
+def _closure(function: Any) -> dict[str, Any]:
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: cell.cell_contents for name, cell in cells}
+
+
+def steps_of(task: Task) -> Iterator[Any]:
+    """The coroutines that wait for each other, from the outermost on. None: what it waits for
+    cannot be looked into."""
+    awaited: Any = task.get_coro()
+    while True:
+        if inspect.iscoroutine(awaited):
+            yield awaited
+            awaited = awaited.cr_await
+        elif inspect.isgenerator(awaited):
+            yield awaited
+            awaited = awaited.gi_yieldfrom
+        elif inspect.isasyncgen(awaited):
+            yield awaited
+            awaited = awaited.ag_await
+        else:
+            within = [each for each in gc.get_referents(awaited) if _code_of(each) is not None]
+            if not within:
+                if type(awaited).__name__ not in PLAIN_AWAITS:
+                    yield None
+                return
+            awaited = within[0]  # a call of an asynchronous generator, or a wrapped coroutine
+
+
+def _code_of(step: Any) -> CodeType | None:
+    for name in ("cr_code", "gi_code", "ag_code"):
+        if (code := getattr(step, name, None)) is not None:
+            return code  # type: ignore[no-any-return]
+    return None
+
+
+def variables_of(step: Any) -> list[Any]:
+    code = _code_of(step)
+    if code is None or code.co_filename.startswith(HERE):
+        return []
+    return _referents(step)
+
+
+def _referents(step: Any) -> list[Any]:
+    """Its variables, and the exit of each `with` statement that it is in, as a bound method."""
+    held = gc.get_referents(step)
+    apart = (  # from Python 3.14 on: the function, and next to it whose it is
+        MethodType(exit_, owner)
+        for exit_, owner in pairwise(held)
+        if isinstance(exit_, FunctionType) and exit_.__name__ in EXITS
+    )
+    return [*held, *apart]
+
+
+def has_timer(held: Any, depth: int = 3) -> bool:
+    """Also in what a `with` statement has entered."""
+    owner: Any = held.__self__ if isinstance(held, MethodType) else held
+    if type(owner).__name__ == "TimerHandle":  # of asyncio or uvloop
+        return not owner.cancelled()
+    if isinstance(owner, asyncio.Timeout):
+        return owner.when() is not None
+    if owner is held or not depth:
+        return False
+    if isinstance(owner, ExitStack | AsyncExitStack):
+        within = [exit_ for _, exit_ in owner._exit_callbacks]  # type: ignore[union-attr]
+    elif _code_of(getattr(owner, "gen", None)) is not None:  # made by `contextmanager`
+        within = _referents(owner.gen)
+    else:
+        within = [*gc.get_referents(owner), *getattr(owner, "__dict__", {}).values()]
+    return any(has_timer(each, depth - 1) for each in within)

@@ -1,0 +1,139 @@
+"""The mailbox of a job, as its function uses it.
+
+A receive is a wait. A reply, a published value and the closing of the mailbox are steps whose work
+is one move, so a replay does not repeat them. The cluster takes such a move twice without harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+import msgspec
+from msgspec import UNSET, Raw
+
+from ...errors import PayloadInvalid
+from ...wire.durable import Kind
+from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
+from . import names
+from .function import SECONDS_MIN, end_of
+from .results import StepRefused, decoder_of, read_as, text_of
+from .store import Said
+
+if TYPE_CHECKING:
+    from ...clients.durations import Duration
+    from .function import Function
+    from .names import Name
+
+T = TypeVar("T")
+REASON_CHARACTERS_MAX = 2_000
+
+
+class Message(msgspec.Struct, Generic[T], frozen=True):
+    """A message that the function has received. Pass it to `ctx.reply` or `ctx.reject`."""
+
+    id: str
+    topic: str
+    payload: T
+
+
+async def receive(
+    function: Function, name: Name, kind: Any, topic: str | Sequence[str], timeout: Duration
+) -> Message[Any] | None:
+    """See `Context.receive`."""
+    topics = (topic,) if isinstance(topic, str) else tuple(topic)
+    if not 0 < len(topics) <= TOPICS_MAX:
+        raise StepRefused(f"ctx.receive takes 1 to {TOPICS_MAX} topics, and got {len(topics)}.")
+    for each in topics:
+        _require_name(each, "A topic")
+    decode, seconds = decoder_of(kind), end_of(timeout)
+    parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
+    waits_as = function.next_receives.get(key, name)
+    while found := await function.wait(waits_as, Said("receive", seconds=seconds, events=topics)):
+        message_id, text = found.message_id or "0", bytes(found.result)
+        try:
+            return Message(message_id, found.event or "", decode(text))
+        except PayloadInvalid as error:
+            reason = str(error)[:REASON_CHARACTERS_MAX]
+        rejection = (*parts, "reject", message_id)
+        is_answered = function.has_saved(("reply", message_id))
+        if is_answered or function.has_gone_on_without(rejection, waits_as, found):
+            # An earlier release has accepted the message, so to skip it would change the past.
+            read_as(decode, text, names.key_of(waits_as))
+        waits_as = function.next_receives[key] = (*parts, "after", message_id)
+        try:
+            await _answer(function, rejection, "reject", message_id, reason)
+        except asyncio.CancelledError:  # The sender gets the rejection all the same.
+            step, value = names.key_of(rejection), _text(reason, rejection)
+            said = Said("reject", step, value, wait=int(message_id), is_shown=True)
+            function.say_in_background(said)
+            raise
+        seconds = max(seconds - found.seconds, SECONDS_MIN)
+    return None
+
+
+async def reply(function: Function, message: Message[Any] | str, value: Any) -> None:
+    """See `Context.reply`."""
+    message_id = _id_of(message)
+    await _answer(function, ("reply", message_id), "reply", message_id, value)
+
+
+async def reject(function: Function, message: Message[Any] | str, reason: str) -> None:
+    """See `Context.reject`. It has the name of a reply, because a message gets only one answer."""
+    message_id, reason = _id_of(message), str(reason)[:REASON_CHARACTERS_MAX]
+    await _answer(function, ("reply", message_id), "reject", message_id, reason)
+
+
+async def publish(function: Function, name: str, value: Any) -> None:
+    """See `Context.publish`."""
+    _require_name(name, "The name of a state")
+    step = function.numbered(("publish", name))
+    await _step(function, step, Said("publish", value=_text(value, step), events=(name,)))
+
+
+async def close(function: Function) -> None:
+    """See `Context.close_mailbox`."""
+    await _step(function, function.numbered("close mailbox"), Said("close_mailbox"))
+
+
+async def _answer(function: Function, step: Name, kind: Kind, message_id: str, value: Any) -> None:
+    await _step(function, step, Said(kind, value=_text(value, step), wait=int(message_id)))
+
+
+async def _step(function: Function, name: Name, said: Said) -> None:
+    """The value is an argument of the step, so that `survives_interruptions` compares it."""
+    said = msgspec.structs.replace(said, name=names.key_of(name), is_shown=True)
+
+    async def say(value: object) -> None:
+        await function.say(said, is_result=False)
+
+    await function.run(name, partial(say, None if said.value is UNSET else said.value), None)
+
+
+def _text(value: Any, step: Name) -> Raw:
+    key = names.key_of(step)
+    text = text_of(value, key)
+    if len(text) > VALUE_BYTES_MAX:
+        raise StepRefused(
+            f"The value of {names.shown(key)!r} has {len(text):,} bytes, and {VALUE_BYTES_MAX:,} "
+            "are allowed. Store the data elsewhere and give its address."
+        )
+    return Raw(text)
+
+
+def _id_of(message: Message[Any] | str) -> str:
+    found = getattr(message, "id", message)
+    if not isinstance(found, str) or not re.fullmatch("[0-9]{1,15}", found):
+        raise StepRefused(
+            "A reply needs the message that ctx.receive has returned, or its id, and got "
+            f"{type(message).__name__}."
+        )
+    return found
+
+
+def _require_name(name: object, what: str) -> None:
+    if not isinstance(name, str) or not re.fullmatch(NAME_PATTERN, name):
+        raise StepRefused(f"{what} must have {NAME_RULE}, and {name!r:.120} does not.")

@@ -1,0 +1,141 @@
+"""Calls that return values. Made by tests/quorate/make_sync_types.py."""
+
+from __future__ import annotations
+import asyncio
+import inspect
+import typing
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
+from datetime import datetime
+from functools import partial
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from weakref import WeakKeyDictionary
+from ...clients.durations import Duration, to_seconds
+from ...errors import NonRetryable
+from . import names
+from .names import Name
+from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
+if TYPE_CHECKING:
+    from uuid import UUID
+    from ..context import Context
+    from ..tasks import Task
+    from .function import Event, Function
+    from .mailbox import Message
+    from .questions import Answer
+    from .tries import Options
+P = ParamSpec('P')
+R = TypeVar('R')
+
+class PlainCalls:
+
+    @overload
+    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
+    @overload
+    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
+    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None) -> PlainStepCaller:
+        """`await ctx.with_options(max_retries=0).run(...)`: for this step. Without them a step is
+retried as often as the job says, and may take as long as that."""
+        ...
+
+    def sleep(self, name: Name, duration: Duration | None=None, *, until: datetime | None=None) -> None:
+        """Waits for a duration, or `until` a time, which may have passed already. The function
+takes no slot meanwhile, and leaves its worker if the sleep is long."""
+        ...
+
+    def now(self, name: Name | None=None) -> datetime:
+        """The current time in UTC. It is saved like a step, so a resumed function gets the same
+value. Calls without a name are numbered in their order."""
+        ...
+
+    def uuid(self, name: Name | None=None) -> UUID:
+        """A random UUID that is saved like the value of `now`."""
+        ...
+
+    def random(self, name: Name | None=None) -> float:
+        """A random number from 0 up to but excluding 1 that is saved like the value of `now`."""
+        ...
+
+    def patched(self, name: Name) -> bool:
+        """Chooses between new and old code after a deploy. It is False for a job that had passed
+this point before the call was added, and True for all other jobs."""
+        ...
+
+    def event(self, name: Name, *events: str, timeout: Duration) -> Event | None:
+        """The first of these events that is sent, from the creation of the job on; each once and in
+order. None when none comes in time. Without `events` the name is that of the event."""
+        ...
+
+    @overload
+    def call(self, name: Name, task: Task[R], /, *args: Any, **kwargs: Any) -> R:
+        ...
+
+    @overload
+    def call(self, name: Name, task: str, /, *args: Any, **kwargs: Any) -> Any:
+        ...
+
+    def renamed(self, old: Name, new: Name) -> None:
+        """Before a step that had the old name: jobs that have done it find it by the new one."""
+        ...
+
+    @property
+    def step_key(self) -> str:
+        """Of the step that runs here, for outside systems that do nothing twice for one key: the
+same in each attempt, another one if people have the step repeated."""
+        ...
+
+    @overload
+    def ask(self, question: str, returns: type[R], *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[R] | None:
+        ...
+
+    @overload
+    def ask(self, question: str, returns: Any, *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[Any] | None:
+        ...
+
+    @overload
+    def receive(self, name: Name, kind: type[R], *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[R] | None:
+        ...
+
+    @overload
+    def receive(self, name: Name, kind: Any=Any, *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[Any] | None:
+        ...
+
+    def reply(self, message: Message[Any] | str, value: Any=None) -> None:
+        """Answers a received message, or the message with this id. Its sender gets `value`."""
+        ...
+
+    def reject(self, message: Message[Any] | str, reason: str) -> None:
+        """Refuses a received message. A sender that waits gets MessageRejected with the reason."""
+        ...
+
+    def publish(self, name: str, value: Any) -> None:
+        """Sets a state that clients read with `handle.state(name)`, also while the function sleeps
+and after it has ended."""
+        ...
+
+    def close_mailbox(self) -> None:
+        """Refuses further messages. Those that were accepted can still be received, so a function
+that closes its mailbox and then empties it leaves no message behind."""
+        ...
+
+    def inheriting(self, *, metadata: bool=True, keys: bool=False) -> AbstractContextManager[None]:
+        """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
+over from this job. Outside of such a block they inherit the metadata, but not the keys."""
+        ...
+
+    def part(self, *names_: Name) -> AbstractContextManager[None]:
+        """`with ctx.part("invoice", 7):` puts this before the names of all steps within."""
+        ...
+class PlainStepCaller:
+
+    @overload
+    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
+    @overload
+    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...

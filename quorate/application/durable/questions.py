@@ -1,0 +1,110 @@
+"""`ctx.ask`: a function asks people, and waits for their answer like for anything else."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from ...clients import payloads
+from ...clients.durations import Duration, to_seconds
+from ...clients.foreign import has_pydantic_model
+from ...errors import TaskDefinitionError
+from ...wire.answer_schema import unknown_part
+from ...wire.questions import Asked
+from . import names
+from .function import end_of
+from .names import Name
+from .results import StepRefused, read_as
+from .store import Said
+
+if TYPE_CHECKING:
+    from .function import Function
+
+T = TypeVar("T")
+
+
+class Answer(msgspec.Struct, Generic[T], frozen=True):
+    """What somebody has answered, and who and when."""
+
+    value: T
+    by: str
+    at: datetime
+
+
+async def ask(
+    function: Function,
+    question: str,
+    returns: Any,
+    to: str | None,
+    timeout: Duration,
+    remind: Duration | None,
+    text: str,
+    name: Name | None,
+) -> Answer[Any] | None:
+    """See `Context.ask`."""
+    said_as = question if name is None else name
+    try:
+        schema, decode = _schema_of(returns), payloads.decoder_for(returns, "the answer")
+        remind_seconds = 0.0 if remind is None else to_seconds(remind)
+        asked = Asked(question, schema, to, text, remind_seconds)
+        asked = msgspec.json.decode(msgspec.json.encode(asked), type=Asked)  # with its limits
+    except (TypeError, msgspec.ValidationError, TaskDefinitionError) as error:
+        if "schema_hook" in str(error):  # which is for who calls msgspec
+            error = TypeError(
+                f"{returns!r} has no form: ask for a bool, int, float, str or Literal, or for a "
+                "dataclass of them"
+            )
+        told = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
+        raise StepRefused(f"{question!r:.100} cannot be asked: {told}") from error
+    wanted = Said("wait", seconds=end_of(timeout), question=asked)
+    found = await function.wait(said_as, wanted)
+    if found is None:
+        return None
+    value = read_as(decode, bytes(found.result), names.key_of(said_as))
+    assert found.ended_at is not None
+    return Answer(value, found.by or "", found.ended_at)
+
+
+@lru_cache(maxsize=1_000)
+def _schema_of(returns: Any) -> Raw:
+    """JSON Schema of a type. TypeError for one that nobody could check or fill in."""
+    schema = _pydantic_schema(returns) if has_pydantic_model(returns) else _plain_schema(returns)
+    if unknown := unknown_part(schema):
+        raise TypeError(f"nodes cannot check {unknown!r} of {returns!r}: ask for a simpler type")
+    return Raw(msgspec.json.encode(schema))
+
+
+def _plain_schema(returns: Any) -> dict[str, Any]:
+    if _has_any_time(msgspec.inspect.type_info(returns), set()):
+        raise TypeError(
+            "say of a datetime whether it has a zone: Annotated[datetime, Meta(tz=True)]"
+        )
+    return msgspec.json.schema(returns)
+
+
+def _has_any_time(kind: Any, seen: set[Any]) -> bool:
+    """Whether a part is a datetime of which JSON Schema would say no more than that it is text."""
+    if isinstance(kind, msgspec.inspect.DateTimeType):
+        return kind.tz is None
+    if getattr(kind, "cls", None) in seen:
+        return False
+    seen |= {getattr(kind, "cls", None)} - {None}
+    parts = [field.type for field in getattr(kind, "fields", ())]
+    parts += [*getattr(kind, "types", ()), *getattr(kind, "item_types", ())]
+    parts += [getattr(kind, each, None) for each in ("type", "item_type", "key_type", "value_type")]
+    return any(_has_any_time(part, seen) for part in parts if part is not None)
+
+
+def _pydantic_schema(returns: Any) -> dict[str, Any]:
+    from pydantic import TypeAdapter
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class Schema(GenerateJsonSchema):
+        def decimal_schema(self, schema: Any) -> dict[str, Any]:
+            return {"type": "string", "format": "decimal"}  # not as a pattern
+
+    return TypeAdapter(returns).json_schema(schema_generator=Schema)

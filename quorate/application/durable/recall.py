@@ -1,0 +1,104 @@
+"""Gives saved results to code that asks for several side by side, in the order in which they ended.
+
+So a race has the same winner in each attempt: what ended first comes first. The next one waits for
+all that had begun before it ended, as far as the code still asks for that, and for a few turns of
+the loop; what is new begins after them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import Context
+from heapq import heapify, heappop, heappush
+
+from ...wire.durable import StepView
+
+TURNS = 3  # that code needs to act on one result before the next one comes
+TURNS_MAX = 30  # for code that has changed, or does other things first
+
+
+class Recall:
+    """On one event loop. `waiting`: what is saved and was not asked for yet, by its key."""
+
+    def __init__(
+        self, saved: dict[bytes, StepView], on_idle: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_idle = on_idle
+        self._saved = saved
+        self._began: list[tuple[int, bytes]] | None = None  # is made when somebody asks
+        self._asked: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._kept: dict[float, asyncio.Future[None]] = {}  # places of those who will ask
+        self._count = 0
+        self._giving: asyncio.Task[None] | None = None
+        self.is_giving = False  # What comes now has company. Invariant: `_giving` is not None.
+
+    def turn(self, place: float) -> asyncio.Future[None]:
+        """Done when it is the turn of what ended at this place."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._count += 1
+        heappush(self._asked, (place, self._count, future))
+        self._go_on()
+        return future
+
+    @contextmanager
+    def keeping(self, place: float) -> Iterator[None]:
+        """Nobody behind this place gets his turn within. Whoever keeps it asks for it at once
+        then."""
+        kept = self._kept[place] = asyncio.get_running_loop().create_future()
+        try:
+            yield
+        finally:
+            del self._kept[place]
+            kept.set_result(None)
+
+    async def over(self) -> None:
+        """Returns once nobody has asked for a few turns."""
+        if self._giving is None and not self._saved:
+            return
+        await turns(TURNS)
+        while self._giving is not None:
+            await asyncio.wait((self._giving,))
+
+    def _go_on(self) -> None:
+        if self._giving is None:
+            loop = asyncio.get_running_loop()
+            self._giving = loop.create_task(self._give(), context=Context())
+            self.is_giving = True
+
+    async def _give(self) -> None:
+        try:
+            while self._asked:
+                await turns(TURNS)
+                for _ in range(TURNS_MAX):
+                    if not self._expects(self._asked[0][0]):
+                        break
+                    await asyncio.sleep(0)
+                while (first := min(self._kept, default=math.inf)) < self._asked[0][0]:
+                    await asyncio.wait((self._kept[first],))
+                future = heappop(self._asked)[2]
+                if not future.done():
+                    future.set_result(None)
+            await turns(TURNS)
+        finally:
+            self._giving, self.is_giving = None, False
+            if self._asked:  # somebody came in the last turns
+                self._go_on()
+            else:
+                self._on_idle()
+
+    def _expects(self, place: float) -> bool:
+        """Whether something that began before this ended was not asked for yet."""
+        if self._began is None:
+            self._began = [(item.began, key) for key, item in self._saved.items()]
+            heapify(self._began)
+        while self._began and self._began[0][1] not in self._saved:
+            heappop(self._began)
+        return bool(self._began) and self._began[0][0] < place
+
+
+async def turns(count: int) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)

@@ -1,0 +1,101 @@
+"""The threads in which an async function runs its plain steps.
+
+Cancelling the coroutine that awaits a thread does not end the thread. So each try of a step keeps
+track of its threads: the step is not tried again, and the attempt does not end, while one runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar, copy_context
+from typing import Any
+
+from msgspec import Struct
+
+INSIST_SECONDS = 5.0  # between two attempts to interrupt a thread
+
+Outcome = tuple[Any, BaseException | None]
+
+
+class StepStopped(BaseException):
+    """Raised in a step whose time is up. No `except Exception` swallows it."""
+
+
+class StepThread:
+    """One call of a plain function. `ended` gets its value and its exception."""
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        from .thread_call import ThreadCall
+
+        self._call = ThreadCall(function, StepStopped)  # It also converts StopIteration.
+        self.has_started = False
+        loop = asyncio.get_running_loop()
+        self.ended: asyncio.Future[Outcome] = loop.run_in_executor(
+            None, copy_context().run, self._run
+        )
+
+    def _run(self) -> Outcome:
+        self.has_started = True
+        try:
+            return self._call(), None
+        except BaseException as error:
+            return None, error
+
+    def interrupt(self) -> None:
+        self._call.interrupt()
+
+
+class StepThreads(Struct, eq=False):
+    """The threads that one try of the step with this `key` no longer awaits."""
+
+    key: bytes
+    left: tuple[StepThread, ...] = ()
+    has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
+
+    @property
+    def running(self) -> list[asyncio.Future[Outcome]]:
+        return [thread.ended for thread in self.left if not thread.ended.done()]
+
+    def interrupt(self) -> None:
+        for thread in self.left:
+            thread.interrupt()
+
+    async def stop(self) -> None:
+        """Interrupts them, and returns when they have ended."""
+        while running := self.running:
+            self.interrupt()
+            await asyncio.wait(running, timeout=INSIST_SECONDS)
+
+    def result(self) -> tuple[Any] | None:
+        """What the step has returned after all, once its thread has ended."""
+        if self.has_nested_steps or len(self.left) != 1:
+            return None
+        value, error = self.left[0].ended.result()
+        if asyncio.iscoroutine(value):
+            value.close()
+            return None
+        return None if error is not None else (value,)
+
+
+# The step that runs here, if any.
+STEP: ContextVar[StepThreads | None] = ContextVar("quorate_step", default=None)
+
+
+async def run_in_thread(function: Callable[[], Any]) -> Any:
+    """Like `asyncio.to_thread`. If it is cancelled, the step around it takes the thread over."""
+    thread = StepThread(function)
+    try:
+        value, error = await asyncio.shield(thread.ended)
+    except asyncio.CancelledError:
+        if not thread.has_started:
+            thread.interrupt()
+        if (threads := STEP.get()) is not None:
+            threads.left += (thread,)
+        raise
+    if error is None:
+        return value
+    try:
+        raise error
+    finally:
+        del error, thread  # Its traceback holds this frame.

@@ -1,0 +1,194 @@
+"""What a function waits for at its worker, and when it leaves.
+
+Meanwhile its slot is free for others. When nothing but waits is left for a while, the function
+leaves: the cluster is told until when, and only then is the coroutine dropped, whatever it makes of
+that. A later attempt enters again and finds all that was saved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from contextvars import Context as Variables
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...errors import QuorateError
+from .idle import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
+from .store import LOST, Said, Store
+
+if TYPE_CHECKING:
+    from ..context import Context
+    from .function import Function
+
+AWAY_SECONDS_MAX = 10 * 365 * 86_400.0
+PAUSES_MAX = 10  # between two looks at a function that was busy, by how long it may stay
+
+TURNS = 5
+
+Waited = asyncio.Future[None]
+
+
+class Ready(NamedTuple):
+    """To leave, for so long, and to end these tasks."""
+
+    away_seconds: float
+    tasks: list[asyncio.Task[Any]]
+
+
+class Waits:
+    """Of one attempt. Times are those of the store's clock."""
+
+    def __init__(self, context: Context, function: Function, store: Store) -> None:
+        self._context = context
+        self._function = function
+        self._store = store
+        self._by_key: dict[bytes, Waited] = {}
+        self._until: dict[Waited, float] = {}
+        self._late: list[Waited] = []  # over while the function was leaving
+        self._is_leaving = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._half_at = math.inf  # on the monotonic clock: then half of the job's time has passed
+        if context.stop_at:
+            now = time.monotonic()
+            self._half_at = now + (context.stop_at - now) / 2
+        self.has_left = False
+        self.holds = False
+
+    async def until(self, due: float, key: bytes | None = None) -> None:
+        """Returns at this time, or when `tell` has named the key."""
+        loop = asyncio.get_running_loop()
+        future: Waited = loop.create_future()
+        after = due - self._store.time()
+        if after <= 0 and not self._is_leaving:
+            return
+        timer = None
+        if after < math.inf:
+            timer = loop.call_later(after, self._end, future, context=Variables())
+        self._until[future] = due
+        if key is not None:
+            self._by_key[key] = future
+        self._context.waits(+1)
+        self._plan()
+        try:
+            await future
+        finally:
+            del self._until[future]
+            self._by_key.pop(key or b"", None)
+            self._context.waits(-1)
+            if timer is not None:
+                timer.cancel()
+            if not self._until and self._timer is not None:
+                self._timer.cancel()
+
+    def tell(self, key: bytes) -> None:
+        """What was waited for under this key has ended."""
+        if (future := self._by_key.get(key)) is not None:
+            self._end(future)
+
+    def look_at_clock(self) -> None:
+        """It may have jumped."""
+        now = self._store.time()
+        for future in [future for future, due in self._until.items() if due <= now]:
+            self._end(future)
+
+    def _end(self, future: Waited) -> None:
+        if self._is_leaving:
+            self._late.append(future)
+        elif not future.done():
+            future.set_result(None)
+
+    def is_all_waiting(self, others: Iterable[Waited]) -> bool:
+        """Whether only durable waits and these futures could make the function go on."""
+        joined = self._context.joined()
+        if joined is None or self._function.timers.are_hidden:
+            return False
+        return state_of(tasks_of(self._context), [*self._until, *joined, *others]) == WAITING
+
+    # -- leaving ---------------------------------------------------------------------------------
+
+    @property
+    def _is_pressed(self) -> bool:
+        """Whether others need what the function has while it waits here, or its worker stops."""
+        return self.holds or self._context.shutdown_requested or self._context.is_full
+
+    def _plan(self, pause: float = 0.0) -> None:
+        """Look again when it may be time to leave, and after that pause at the earliest."""
+        if self._timer is not None:
+            self._timer.cancel()
+        patience = self._store.patience
+        stay = patience.stay_seconds
+        if self._is_pressed:
+            stay = min(stay, patience.held_seconds)
+        until_half = max(self._half_at - time.monotonic(), patience.held_seconds)
+        # Not all at once where many have begun to wait at one moment.
+        seconds = max(min(stay, until_half), pause) * random.uniform(1.0, 1.1)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(seconds, self.consider, pause, context=Variables())
+
+    def consider(self, paused: float = 0.0) -> None:
+        """Leaves if nothing is to be done here for a while."""
+        if self._is_leaving or self.has_left or not self._until:
+            return
+        if self._ready(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
+            stay, held, _ = self._store.patience
+            longest = 0.0 if self._context.shutdown_requested else stay * PAUSES_MAX
+            self._plan(min(max(paused * 2, held), longest))
+            return
+        self._is_leaving = True
+        self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
+
+    def _ready(self, since: float) -> Ready | None:
+        """By what tasks it had after that. None if it cannot leave, or not for long enough. Where
+        the worker stops, a function that only waits but has timers of its own is handed on, to wait
+        elsewhere."""
+        context, is_stopping = self._context, self._context.shutdown_requested
+        away_seconds = max(min(self._until.values(), default=0.0) - self._store.time(), 0.0)
+        joined = context.joined()
+        if context.is_stopped or not self._until or joined is None or self._function.is_busy:
+            return None
+        if away_seconds < self._store.patience.away_seconds_min and not is_stopping:
+            return None
+        tasks = tasks_of(context, since)
+        state = state_of(tasks, [*self._until, *joined])
+        if self._function.timers.are_hidden:
+            state = min(state, TIMED)
+        if state == TIMED and not is_stopping:
+            self._store.stays(tasks, away_seconds)
+        if state == BUSY or (state == TIMED and not is_stopping):
+            return None
+        return Ready(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
+
+    async def _leave(self) -> None:
+        """Nothing goes on meanwhile, or it would be done again elsewhere."""
+        considered_at, pause = asyncio.get_running_loop().time(), self._store.patience.held_seconds
+        with suppress(QuorateError):  # The next call of the function gets this error, too.
+            await self._function.save_decisions()
+        await asyncio.sleep(pause)  # others that leave now look at all tasks with this one
+        for _ in range(TURNS):  # what has just ended may be about to wake others
+            await asyncio.sleep(0)
+        ready = self._ready(considered_at)
+        # Nobody would hear of ends that came meanwhile.
+        if ready is not None and not self._late and not self._function.has_unsaved_decisions:
+            said = Said("leave", known=self._function.told, seconds=ready.away_seconds)
+            try:
+                code = (await self._store.say(said)).code
+            except QuorateError as error:
+                code = error.code
+            if code in ("", *LOST):
+                self.has_left = True
+                self._context.leave(ready.tasks)
+                return
+            if code != "news":
+                pause = self._store.patience.stay_seconds
+        self._is_leaving = False
+        late, self._late = self._late, []
+        for future in late:
+            self._end(future)
+        await self._function.look()
+        if self._until:
+            self._plan(pause)

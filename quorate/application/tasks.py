@@ -1,0 +1,279 @@
+"""A function as a task: how it is called, submitted and bound to a payload.
+
+The function itself stays untouched, so that calling the task is an ordinary unit test.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
+
+import msgspec
+from msgspec import UNSET
+
+from ..clients import payloads
+from ..clients.handle import Handle, reading_by
+from ..clients.large_outputs import MARK as OUTPUT_MARK
+from ..clients.requests import Alike, JobRequest, SubmitOptions, job_request
+from ..clients.sync import SyncHandle
+from ..errors import PayloadInvalid, QuorateError
+from ..wire.parsing.payload import ABSENT, given
+from ..wire.parsing.searching import any_has
+from .annotations import header_of
+from .awaited import must_be_awaited
+from .binding import Bind
+from .durable.plain import called_directly
+from .durable.sync_context import SyncContext
+from .keyed import COMPUTED, computed, is_computed
+from .kinds import Kind
+from .outbox_option import submit_to_outbox, submit_to_outbox_sync
+from .signatures import Signature, read_batch_signature, read_signature
+from .undoing import Undoable
+
+if TYPE_CHECKING:
+    from ..clients.client import Client
+    from .app import Scheduler
+    from .batches import Batch
+
+R = TypeVar("R")
+# After what else than an exception a job runs again, as long as it has retries: its timeout, the
+# end of its process, and the end of its worker, which hands it back.
+INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
+NO_TIMEOUT_SECONDS = 10 * 31_536_000.0  # A job with this timeout leaves the limit to its worker.
+
+
+class Task(Undoable, Generic[R]):
+    """A task of an application. R is what the function returns (once awaited)."""
+
+    def __init__(
+        self,
+        app: Scheduler,
+        function: Callable[..., Any],
+        name: str,
+        *,
+        kind: Kind,
+        options: dict[str, Any],
+        non_retryable: tuple[type[BaseException], ...],
+        is_plain: bool = False,
+        batch: Batch | None = None,
+        runs_in: Mapping[str, Any] | None = None,
+    ) -> None:
+        """`is_plain`: a function that does not say where it runs, so the worker decides."""
+        self.app = app
+        self.function = function
+        self.name = name
+        self.kind = kind
+        self.options = options
+        self.non_retryable = non_retryable
+        self.is_plain = is_plain
+        self.batch = batch
+        self.runs_in = runs_in or {}
+        self.outbox: Any = None  # of `with_options`
+        self.repeats: Collection[str] = INTERRUPTIONS
+        self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
+        self._signature: Signature | None = None
+        self._converter: Callable[[Any], R] | None = None
+        self.__doc__ = function.__doc__
+        self.__name__ = getattr(function, "__name__", name)
+        self.__wrapped__ = function
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name} ({self.kind})>"
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Runs the function here and now; a missing context is filled in."""
+        name = self.signature().context
+        if name is None:
+            return self.function(*args, **kwargs)
+        if name not in kwargs:
+            signature = header_of(self.function)
+            has_default = signature.parameters[name].default is not inspect.Parameter.empty
+            if not has_default and name not in signature.bind_partial(*args, **kwargs).arguments:
+                kwargs[name] = SyncContext(0, 1, self.name)
+        with called_directly():
+            return self.function(*args, **kwargs)
+
+    def signature(self) -> Signature:
+        """Worked out at first use, when forward references can be resolved."""
+        if self._signature is None:
+            read = read_signature if self.batch is None else read_batch_signature
+            self._signature = read(self.function, self.name)
+        return self._signature
+
+    def with_options(self, **options: Unpack[SubmitOptions]) -> Self:
+        """This task with other options for its jobs: `f.with_options(delay=60).submit(a, b)`."""
+        changed = copy(self)
+        changed.outbox = options.pop("outbox", self.outbox)
+        changed.options = {**self.options, **options}
+        return changed
+
+    @property
+    def _title(self) -> str:
+        return f"task {self.name}"
+
+    def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
+        task: Task[Any] = self.app.task(**options)(function)
+        return task
+
+    def job(self, *args: Any, **kwargs: Any) -> JobRequest:
+        """A request that `Scheduler.submit_many`, `on_success` and `on_failure` take; written like
+        `submit`, but that a parameter `job: EndedJob` is left to the cluster."""
+        if self.outbox is not None:
+            raise TypeError("write submit_many([task.job(...)], outbox=connection)")
+        signature = self.signature()
+        request = self._call(args, kwargs, signature.check_early)
+        # A parameter that may be an object would get all that a successor is told.
+        if signature.names and not (signature.is_named or signature.is_told_alone):
+            request._is_for(signature.names[0])
+        return request
+
+    def request(self, payload: Any, options: Mapping[str, Any]) -> JobRequest:
+        """A request with a payload as it is. PayloadInvalid unless the function can take it."""
+        return self._checked(payload, options, self.signature().check)
+
+    def known_options(self, payload: Any) -> Mapping[str, Any]:
+        """Its options for a job with this payload, where keys and costs follow from that."""
+        if not is_computed(self.options):
+            return self.options
+        request = self.request(payload, {})
+        return {**self.options, "keys": request.keys, "costs": request.costs}
+
+    def _checked(self, payload: Any, options: Mapping[str, Any], check: Bind) -> JobRequest:
+        merged = {**self.options, **options}
+        is_open = is_computed(merged)
+        plain = {k: v for k, v in merged.items() if k not in COMPUTED} if is_open else merged
+        request = job_request(self.name, payload, plain)
+        raw = ABSENT if request.payload is UNSET else given(bytes(request.payload))
+        try:
+            arguments = check(raw)
+        except PayloadInvalid as error:
+            if OUTPUT_MARK in raw and not is_open:  # the worker will see what is meant
+                return request
+            raise PayloadInvalid(f"task {self.name}: {error}") from None
+        if raw[:1] == b"{":
+            request.payload = msgspec.Raw(self.signature().marked(raw))
+        if is_open:
+            known = computed({k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name)
+            request.keys, request.costs = known.get("keys") or None, known.get("costs") or None
+        return request
+
+    def _call(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], check: Bind | None = None
+    ) -> JobRequest:
+        signature = self.signature()
+        payload, options = signature.split(args, kwargs, self.name)
+        try:
+            return self._checked(payload, options, check or signature.check)
+        except PayloadInvalid as error:
+            if not signature.might_be_all(args):
+                raise
+            raise PayloadInvalid(
+                f"{error}; all arguments in one piece are submitted with payload=..."
+            ) from None
+
+    @must_be_awaited
+    async def submit(self, *args: Any, **kwargs: Any) -> Handle[R]:
+        """Submits one job, written like a call of the function; options of the job are added by
+        name: `await resize.submit("a.jpg", width=200, key="a")`. Concurrent calls share requests.
+
+        `outbox`: a database connection, with whose transaction the job commits.
+
+        Raises PayloadInvalid, and submits nothing, if the function cannot take the arguments."""
+        outbox = self._take_outbox(kwargs, self.signature().names)
+        return await self._submitted(self._call(args, kwargs), outbox)
+
+    async def submit_whole(self, payload: Any, options: dict[str, Any]) -> Handle[R]:
+        """`submit` with the payload in one piece."""
+        outbox = self._take_outbox(options)
+        return await self._submitted(self.request(payload, options), outbox)
+
+    def _take_outbox(self, options: dict[str, Any], names: Sequence[str] = ()) -> Any:
+        """A parameter of that name is an argument. Tests that keep jobs in memory need none."""
+        given = options.pop("outbox", None) if "outbox" not in names else None
+        found = self.outbox if given is None else given
+        return found if self.app.client.has_outbox else None
+
+    async def _submitted(self, request: JobRequest, outbox: Any) -> Handle[R]:
+        if outbox is not None:
+            return (await submit_to_outbox((request,), outbox))[0]
+        handle = await self.app.client.submit_request(request)
+        return handle.reading(self._convert())
+
+    def submit_sync(self, *args: Any, **kwargs: Any) -> SyncHandle[R]:
+        """`submit` for code without an event loop."""
+        outbox = self._take_outbox(kwargs, self.signature().names)
+        return self._submitted_sync(self._call(args, kwargs), outbox)
+
+    def submit_whole_sync(self, payload: Any, options: dict[str, Any]) -> SyncHandle[R]:
+        """`submit_whole` for code without an event loop."""
+        outbox = self._take_outbox(options)
+        return self._submitted_sync(self.request(payload, options), outbox)
+
+    def _submitted_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
+        if outbox is not None:
+            return submit_to_outbox_sync((request,), outbox)[0]
+        client, thread = self.app.sync_parts()
+        handle = thread.call(client.submit_request(request))
+        handle.convert = self._convert()
+        return SyncHandle(handle, thread)
+
+    async def submit_many(
+        self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
+    ) -> list[Handle[R]]:
+        """One job for each in one round trip, as `submit(payload)` would make it."""
+        requests, outbox = self._many(payload_list, options)
+        if outbox is not None:
+            return await submit_to_outbox(requests, outbox)
+        return await self._submitted_many(self.app.client, requests)
+
+    def submit_many_sync(
+        self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
+    ) -> list[SyncHandle[R]]:
+        """`submit_many` for code without an event loop."""
+        requests, outbox = self._many(payload_list, options)
+        if outbox is not None:
+            return submit_to_outbox_sync(requests, outbox)
+        client, thread = self.app.sync_parts()
+        handles = thread.call(self._submitted_many(client, requests))
+        return [SyncHandle(handle, thread) for handle in handles]
+
+    def _many(
+        self, payload_list: Iterable[Any], options: SubmitOptions
+    ) -> tuple[Sequence[JobRequest], Any]:
+        task, given = self.with_options(**options), [*payload_list]
+        requests = task._alike(given) or [task._call((payload,), {}) for payload in given]
+        return requests, task._take_outbox({})
+
+    def _alike(self, given: Sequence[Any]) -> Sequence[JobRequest]:
+        """The same requests, made together; none where each of them has to be looked at."""
+        signature = self.signature()
+        if signature.read_all is None or is_computed(self.options):
+            return ()
+        texts = payloads.encode_alike(given, signature.read_all)
+        if texts is None:
+            return ()
+        if any_has(texts, b"{"):
+            texts = [signature.marked(text) for text in texts]
+        return Alike(job_request(self.name, UNSET, self.options), texts)
+
+    async def _submitted_many(
+        self, client: Client, requests: Sequence[JobRequest]
+    ) -> list[Handle[R]]:
+        return reading_by(self._convert(), await client.submit_many(requests))
+
+    def _convert(self) -> Callable[[Any], R]:
+        if self._converter is not None:
+            return self._converter
+        read = payloads.converter_for(self.signature().returns)
+
+        def convert(output: Any) -> R:
+            try:
+                value: R = read(output)
+            except (ValueError, PayloadInvalid) as error:  # other libraries' are ValueErrors, too
+                raise QuorateError(f"the output of {self.name} does not fit: {error}") from error
+            return value
+
+        self._converter = convert
+        return convert

@@ -1,0 +1,168 @@
+"""Reads holidays from ICS and CSV files, as Outlook, Google and public offices write them, and from
+the attachments of a saved mail.
+
+Files are read in the client. The cluster receives only dates, so it needs none of the libraries.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import date
+from typing import Literal
+from unicodedata import category
+
+from msgspec import Struct
+
+DAY_LABEL_CHARACTERS_MAX = 128
+SHOWN_MAX = 5
+# The first bytes of files that are often mistaken for calendars, with advice.
+NO_CALENDARS = (
+    (b"PK\x03\x04", "a spreadsheet or an archive: save the sheet as CSV, or unpack the archive"),
+    (b"\xd0\xcf\x11\xe0", "an Outlook or Excel file: save a mail as .eml, a sheet as CSV"),
+    (b"%PDF", "a PDF: look for the same days as ICS or CSV"),
+)
+# ICS folds long lines by bytes, so a fold may split a UTF-8 character (RFC 5545, section 3.1).
+_SPLIT_CHARACTER = re.compile(rb"(?<=[\x80-\xff])(?:(?:\r\n?|\n)[ \t])+(?=[\x80-\xbf])")
+_LINE_WITH_SPLITS = re.compile(rb"[^\r\n]*(?:(?:\r\n?|\n)[ \t][^\r\n]*)*")
+
+
+class CalendarRefused(ValueError):
+    """The file cannot be read. The message says where the problem is and what to do."""
+
+
+class Wanted(Struct, frozen=True, kw_only=True):
+    """Which events count as holidays, and how ambiguous dates are read."""
+
+    years: tuple[int, ...] = ()  # only these years; also those to which endless rules expand
+    only: str = ""  # a part of the event's name
+    category: str = ""
+    timezone: str = ""  # decides which days an event with a time covers
+    part_days: bool = False  # also days that an event covers only in part
+    dates: Literal["dmy", "mdy", ""] = ""  # how to read 03/04/2026
+
+
+class Event(Struct, frozen=True):
+    """Consecutive days with a label. `is_whole`: the event lasts from midnight to midnight."""
+
+    label: str
+    days: tuple[date, ...]
+    categories: tuple[str, ...] = ()
+    is_whole: bool = True
+
+
+class Found(Struct):
+    """Dates with their labels, in order; `notes` say what was left out or assumed."""
+
+    days: dict[date, str]
+    notes: list[str]
+
+
+def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
+    """The holidays in a file. Raises CalendarRefused, or ImportError if the packages for ICS
+    are not installed."""
+    if not raw.strip():
+        raise CalendarRefused("the file is empty")
+    for mark, what in NO_CALENDARS:
+        if raw.startswith(mark):
+            raise CalendarRefused(f"this is {what}")
+    from . import mail
+
+    notes: list[str] = []
+    texts = [_decoded(part, charset, notes) for part, charset in mail.parts_of(raw)]
+    calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
+    if given := wanted.dates if calendars else wanted.timezone:
+        flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
+        raise CalendarRefused(f"{flag} {given} is for {kind} files only: leave it out")
+    if calendars:
+        from .ics import events_of
+
+        events = [*events_of(calendars, wanted, this_year, notes)]
+    else:
+        if any(text.lstrip()[:1] == "<" for text in texts):
+            raise CalendarRefused("this is a web page: download the calendar that it links to")
+        from .table import events_of as events_of_table
+
+        events = [event for text in texts for event in events_of_table(text, wanted.dates)]
+    return Found(_days_of(events, wanted, notes), notes)
+
+
+def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
+    from ...wire.parsing.text import decode_text
+
+    if b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
+        with suppress(UnicodeDecodeError):  # In another encoding, these bytes are whole characters.
+            return _LINE_WITH_SPLITS.sub(_rejoined, raw).decode("utf-8-sig")
+    try:
+        return decode_text(raw, charset)
+    except ValueError as error:
+        if charset or not raw.decode("utf-8", "ignore").isascii():  # It is damaged UTF-8.
+            raise CalendarRefused(str(error)) from None
+    notes.append(
+        "the file is not UTF-8, so its names were read as Windows-1252; if they look wrong, save "
+        "it as UTF-8"
+    )
+    return raw.decode("cp1252", "replace")
+
+
+def _rejoined(line: re.Match[bytes]) -> bytes:
+    """Moves each fold that splits a character to the end of the line. Line numbers stay valid."""
+    joined = _SPLIT_CHARACTER.sub(b"", line[0])
+    return joined + b"\n " * (len(line[0].splitlines()) - len(joined.splitlines()))
+
+
+def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[date, str]:
+    every = [*events]
+    chosen = [event for event in every if _fits(event, wanted)]
+    if every and not chosen:
+        raise CalendarRefused(_why_none(every, wanted))
+    partial = [event for event in chosen if not event.is_whole]
+    if partial and not wanted.part_days:
+        chosen = [event for event in chosen if event.is_whole]
+        notes.append(
+            f"left out {len(partial)} event(s) that cover only part of a day "
+            f"({_shown(event.label for event in partial)}): --part-days includes them"
+        )
+    labels: dict[date, dict[str, None]] = {}
+    for event in chosen:
+        for day in event.days:
+            if not wanted.years or day.year in wanted.years:
+                labels.setdefault(day, {})[event.label] = None
+    if not labels:
+        years = f" in {', '.join(map(str, wanted.years))}" if wanted.years else ""
+        raise CalendarRefused("; ".join([f"the file has no holidays{years}", *notes]))
+    return {day: _joined(labels[day]) for day in sorted(labels)}
+
+
+def _fits(event: Event, wanted: Wanted) -> bool:
+    category = wanted.category.casefold()
+    return wanted.only.casefold() in event.label.casefold() and (
+        not category or any(category == each.casefold() for each in event.categories)
+    )
+
+
+def _why_none(events: list[Event], wanted: Wanted) -> str:
+    if wanted.category:
+        known = _shown(name for event in events for name in event.categories)
+        if not known:
+            return f"--category {wanted.category}: the events of this file have no categories"
+        told = f"no event of category {wanted.category!r}"
+        return f"{told}{f' is named {wanted.only!r}' * bool(wanted.only)}: there are {known}"
+    return f"no event is named {wanted.only!r}: there are {_shown(each.label for each in events)}"
+
+
+def _shown(texts: Iterable[str]) -> str:
+    names = [*dict.fromkeys(text for text in texts if text)]
+    return ", ".join(names[:SHOWN_MAX]) + ", ..." * (len(names) > SHOWN_MAX)
+
+
+def _joined(labels: Iterable[str]) -> str:
+    text = " / ".join(filter(None, labels))
+    is_long = len(text) > DAY_LABEL_CHARACTERS_MAX
+    return text[: DAY_LABEL_CHARACTERS_MAX - 1] + "…" if is_long else text
+
+
+def one_line(text: object) -> str:
+    """A name without line breaks and control characters."""
+    return " ".join("".join(" " if category(c) == "Cc" else c for c in str(text)).split())

@@ -1,0 +1,225 @@
+"""The connections of the blocking client: plain sockets, used by the calling thread.
+
+A call takes an idle connection or opens a new one, so calls never wait for each other, and no lock
+is held during I/O. Sockets and TLS contexts are looked up when they are needed, which makes them
+cooperative after gevent has patched the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import ssl
+import sys
+import weakref
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from time import monotonic
+
+from yarl import URL
+
+from ...errors import ClosedMeanwhile
+from .credentials import Credentials, require_same_host
+from .http1 import (
+    IDLE_SECONDS,
+    REDIRECTS,
+    Answer,
+    AnswerLostError,
+    NotConnectedError,
+    Origin,
+    ResponseParser,
+    Timeout,
+    origin_of,
+)
+
+IDLE_MAX = 64  # Connections that are kept for one node.
+REDIRECTS_MAX = 10
+RECEIVE_BYTES = 64 << 10
+SLACK_SECONDS = 0.02  # Setting a timeout is a system call, so one that is this close is kept.
+EARLY_ANSWER_SECONDS = 0.5
+
+
+class Connection:
+    """One socket, with one request at a time."""
+
+    __slots__ = ("_poll", "_seconds", "parser", "socket", "used_at")
+
+    def __init__(self, opened: socket.socket) -> None:
+        self.socket = opened
+        self.parser = ResponseParser()
+        self.used_at = 0.0
+        self._seconds = -1.0
+        self._poll = select.poll() if hasattr(select, "poll") else None
+        if self._poll is not None:
+            self._poll.register(opened, select.POLLIN)
+
+    def is_usable(self, now: float) -> bool:
+        """False if the peer has closed the idle connection. A request that was sent over it would
+        fail in a way that leaves its outcome unknown."""
+        if now - self.used_at > IDLE_SECONDS:
+            return False
+        if self._poll is None:
+            return not select.select([self.socket], [], [], 0)[0]
+        return not self._poll.poll(0)
+
+    def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Answer:
+        """Raises OSError and ValueError."""
+        if abs(seconds - self._seconds) > SLACK_SECONDS:
+            self._allow(seconds)
+        try:
+            self.socket.sendall(request)
+        except (ConnectionError, ssl.SSLError):
+            # A server may refuse a large body and close the connection before it has read it all.
+            self.parser.is_reusable = False
+            self._allow(EARLY_ANSWER_SECONDS)
+        else:
+            if len(request) > RECEIVE_BYTES:
+                self._allow(deadline - monotonic())
+        while (answer := self.parser.feed(data := self.socket.recv(RECEIVE_BYTES))) is None:
+            bytes_max -= len(data)
+            if bytes_max < 0:
+                raise ValueError("the response is too long")
+            self._allow(deadline - monotonic())
+        return answer
+
+    def _allow(self, seconds: float) -> None:
+        if seconds <= 0:
+            raise TimeoutError("timed out")
+        self._seconds = seconds
+        self.socket.settimeout(seconds)
+
+
+class Sockets:
+    """The connection pool of one client, for any number of threads and forked processes."""
+
+    def __init__(self, credentials: Credentials, answer_bytes_max: int = sys.maxsize) -> None:
+        self._answer_bytes_max = answer_bytes_max
+        self._credentials = credentials
+        self._idle: dict[str, deque[Connection]] = {}  # By node, the most recently used last.
+        self.busy: set[Connection] = set()
+        self._pid = os.getpid()
+        self._tls: ssl.SSLContext | None = None
+        self._is_closed = False
+        weakref.finalize(self, _close_idle, self._idle)
+
+    def ask(
+        self,
+        method: str,
+        node: str,
+        target: str,
+        body: bytes | None,
+        head: Mapping[str, str],
+        timeout: Timeout,
+    ) -> Answer:
+        """Sends a request and follows redirects. Raises NotConnectedError if nothing was sent,
+        ClosedMeanwhile, and otherwise an `aiohttp.ClientError`."""
+        key = self._credentials.key()
+        for _ in range(REDIRECTS_MAX):
+            origin = origin_of(node)
+            request = origin.request(method, target, head, key, body)
+            answer = self._exchange(node, origin, request, timeout)
+            if answer.status not in REDIRECTS or "Location" not in answer.headers:
+                return answer
+            here = URL(node + target, encoded=True)
+            there = _redirected(here, answer.headers["Location"])
+            if key is not None:
+                require_same_host(here, there)
+            if answer.status == 303 or (answer.status < 303 and method == "POST"):
+                method, body = "GET", None
+            if there.origin() == here.origin():
+                there = there.with_user(here.user).with_password(here.password)
+            node, target = str(there.with_path("")).rstrip("/"), there.raw_path_qs
+        raise AnswerLostError(f"the request was redirected {REDIRECTS_MAX} times")
+
+    def _exchange(self, node: str, origin: Origin, request: bytes, timeout: Timeout) -> Answer:
+        if self._pid != os.getpid():  # Servers such as uWSGI fork without Python's fork hooks.
+            self._forget_parent()
+        now, seconds = monotonic(), timeout.total
+        deadline = now + seconds
+        idle = self._idle.get(node)
+        if idle is None:
+            idle = self._idle.setdefault(node, deque())
+        connection = _take(idle, now)
+        if connection is None:
+            connection = self._open(origin, min(timeout.connect, seconds))
+            seconds = deadline - monotonic()
+        self.busy.add(connection)
+        is_kept = False
+        try:
+            if self._is_closed:
+                raise ClosedMeanwhile
+            answer = connection.exchange(request, seconds, deadline, self._answer_bytes_max)
+            is_kept = connection.parser.is_reusable and len(idle) < IDLE_MAX
+            return answer
+        except (OSError, ValueError) as error:
+            if self._is_closed:
+                raise ClosedMeanwhile from None
+            raise AnswerLostError(str(error) or type(error).__name__) from error
+        finally:
+            self.busy.discard(connection)
+            if is_kept and not self._is_closed:
+                connection.used_at = monotonic()
+                idle.append(connection)
+            else:  # Also after an interrupt: the next request must not read this one's response.
+                connection.socket.close()
+
+    def _open(self, origin: Origin, seconds: float) -> Connection:
+        _close_idle(self._idle, monotonic() - IDLE_SECONDS)
+        try:
+            if origin.is_tls and self._tls is None:
+                self._tls = ssl.create_default_context()
+            opened = socket.create_connection((origin.host, origin.port), max(seconds, 0.001))
+            try:
+                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if origin.is_tls and self._tls is not None:
+                    opened = self._tls.wrap_socket(opened, server_hostname=origin.host.rstrip("."))
+            except BaseException:
+                opened.close()
+                raise
+        except (OSError, UnicodeError) as error:
+            raise NotConnectedError(str(error) or type(error).__name__) from error
+        return Connection(opened)
+
+    def _forget_parent(self) -> None:
+        """Closing the child's descriptors leaves the parent's connections intact."""
+        _close_idle(self._idle)
+        self.busy, self._tls, self._pid = set(), None, os.getpid()
+
+    def close(self) -> None:
+        """Closes the connections. Calls in progress raise ClosedMeanwhile in their threads."""
+        if self._pid != os.getpid():
+            self._forget_parent()
+        self._is_closed = True
+        _close_idle(self._idle)
+        for connection in list(self.busy):
+            with suppress(OSError):
+                # `SSLSocket.shutdown` would let a concurrent send go out unencrypted.
+                socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
+
+
+def _take(idle: deque[Connection], now: float) -> Connection | None:
+    while True:
+        try:
+            connection = idle.pop()
+        except IndexError:
+            return None
+        if connection.is_usable(now):
+            return connection
+        connection.socket.close()
+
+
+def _close_idle(pools: dict[str, deque[Connection]], used_before: float = float("inf")) -> None:
+    for idle in list(pools.values()):
+        with suppress(IndexError):  # Other threads take connections meanwhile.
+            while idle[0].used_at < used_before:
+                idle.popleft().socket.close()
+
+
+def _redirected(here: URL, location: str) -> URL:
+    with suppress(ValueError):
+        there = here.join(URL(location))
+        if there.scheme in ("http", "https") and there.host:
+            return there
+    raise AnswerLostError(f"the request was redirected to {location[:100]!r}, which is no HTTP URL")

@@ -1,0 +1,198 @@
+"""Payloads that the cluster would refuse go to the store for large outputs, and it gets references.
+
+Of an object only its large fields go there, so that people still see the small ones, and what the
+cluster adds to a payload finds an object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
+
+from ..errors import NotFound, PayloadTooLarge
+from ..wire.parsing.payload import mark_of, marked
+from ..wire.parsing.references import named_in
+from ..wire.store import StoreView
+from . import payloads, secret
+from .connection.blocking import call_blocking, on_loop
+from .large_outputs import STORED_BYTES_MAX, LargeOutputs
+from .requests import JobRequest
+from .transport import Transport
+from .views import read
+
+ASKED_BYTES_MIN = 64 << 10  # every cluster takes smaller ones, unless it is told otherwise
+FIELD_BYTES_MIN = 4 << 10  # a file for less is not worth it
+KNOWN_SECONDS = 60.0
+AT_ONCE = 8  # files that are written at the same time
+REFERENCE_BYTES = 300  # about, in place of what is stored
+
+# To what is stored already, or to what another step of a workflow returns.
+_REFERENCE = re.compile(rb'"\$(stored|output|outcome|item)"')
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+class _Known(NamedTuple):
+    """What the cluster has said, and when."""
+
+    view: StoreView
+    at: float
+
+    def now(self) -> int:
+        """By the clock of the cluster."""
+        told = 0.0 if self.view.now is None else self.view.now.timestamp()
+        return int(told + time.monotonic() - self.at)
+
+
+class LargePayloads:
+    """Of one client."""
+
+    def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
+        self._transport = transport
+        self._outputs = outputs
+        self._known: _Known | None = None
+
+    async def stored(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
+        """The requests as the cluster takes them; the same ones where all are small. Raises
+        Unavailable when the store gives no answer."""
+        if not self._outputs.address or not any(map(_is_large, requests)):
+            return requests
+        known = await self._ask()
+        if known is None:
+            return requests
+        if len(requests) == 1:
+            return [await self._smaller(requests[0], known)]
+        await on_loop()
+        found = list[JobRequest]()
+        for start in range(0, len(requests), AT_ONCE):
+            some = (self._smaller(each, known) for each in requests[start : start + AT_ONCE])
+            found += await asyncio.gather(*some)
+        return found
+
+    async def steps(self, steps: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
+        """The same for steps of a workflow."""
+        if not self._outputs.address or len(payloads.encode(steps)) <= ASKED_BYTES_MIN:
+            return steps
+        known = await self._ask()
+        return steps if known is None else [await self._smaller_step(each, known) for each in steps]
+
+    async def mark_used(
+        self,
+        before: Sequence[JobRequest],
+        sent: Sequence[JobRequest],
+        job_ids: Sequence[str | None],
+    ) -> None:
+        """Once they are submitted: what was stored of them stays for as long as their jobs are
+        known. None: it was refused."""
+        if sent is before:
+            return
+        marks = [
+            partial(self._outputs.mark_used, int(job_id), after.to_json())
+            for was, after, job_id in zip(before, sent, job_ids, strict=True)
+            if after is not was and job_id is not None
+        ]
+        if len(marks) == 1:
+            await call_blocking(marks[0])
+            return
+        for start in range(0, len(marks), AT_ONCE):
+            await on_loop()
+            await asyncio.gather(*map(call_blocking, marks[start : start + AT_ONCE]))
+
+    async def _ask(self) -> _Known | None:
+        """None: the nodes are older than this, and say what they think of it themselves."""
+        if self._known is None or time.monotonic() - self._known.at > KNOWN_SECONDS:
+            try:
+                answer = await self._transport.request("GET", "/v1/store")
+            except NotFound:
+                return None
+            self._known = _Known(read(answer.body, StoreView), time.monotonic())
+        return self._known
+
+    async def _smaller(
+        self, request: JobRequest, known: _Known, *, is_later: bool = False
+    ) -> JobRequest:
+        """With those that follow it. `is_later`: to such a payload the cluster adds a field."""
+        changes: dict[str, Any] = {}
+        if _size(request) > known.view.payload_max_bytes:
+            text = bytes(_text(request))
+            changes["payload"] = Raw(await self._cut(text, known, may_go=not is_later))
+        for name in ("on_success", "on_failure"):
+            after = getattr(request, name)
+            if isinstance(after, JobRequest) and _is_large(after):
+                changes[name] = await self._smaller(after, known, is_later=True)
+        return replace(request, **changes) if changes else request
+
+    async def _smaller_step(self, step: Mapping[str, Any], known: _Known) -> Mapping[str, Any]:
+        if "workflow" in step:
+            inner = [await self._smaller_step(each, known) for each in step["workflow"]]
+            return {**step, "workflow": inner}
+        if "payload" not in step:
+            return step
+        text = payloads.encode(step["payload"])
+        if len(text) <= known.view.payload_max_bytes:
+            return step
+        return {**step, "payload": Raw(await self._cut(text, known, may_go=True))}
+
+    async def _cut(self, text: bytes, known: _Known, *, may_go: bool) -> bytes:
+        """The payload with references, the largest fields first. `may_go`: or as a whole. What
+        refers to something itself stays, as nobody looks into what is stored."""
+        bytes_max = known.view.payload_max_bytes
+        if text[:1] == b"{":
+            fields = _fields_of(text)
+            size = len(text)
+            for name in sorted(fields, key=lambda each: -_bytes(fields[each])):
+                value = bytes(fields[name])
+                if size <= bytes_max or len(value) < FIELD_BYTES_MIN:
+                    break
+                if _can_go(value):
+                    fields[name] = Raw(await self._put(value, known))
+                    size -= len(value) - REFERENCE_BYTES
+            if size <= bytes_max:
+                return marked(msgspec.json.encode(fields), mark_of(text))
+        return await self._put(text, known) if may_go and _can_go(text) else text
+
+    async def _put(self, value: bytes, known: _Known) -> bytes:
+        if len(value) > STORED_BYTES_MAX:
+            told = f"the payload has {len(value)} bytes; {STORED_BYTES_MAX} are stored at most"
+            raise PayloadTooLarge(told)
+        write: Callable[[], bytes] = partial(
+            self._outputs.put_payload, known.now(), value, known.view.mark
+        )
+        return await call_blocking(write)
+
+
+def _bytes(text: Raw) -> int:
+    return memoryview(text).nbytes
+
+
+def _text(request: JobRequest) -> Raw:
+    """Of its payload: who makes requests by hand may have put the value there."""
+    payload: Any = request.payload
+    if isinstance(payload, Raw):
+        return payload
+    return Raw(b"" if payload is UNSET else payloads.encode(payload))
+
+
+def _size(request: JobRequest) -> int:
+    return _bytes(_text(request))
+
+
+def _is_large(request: JobRequest) -> bool:
+    """Whether it may be too much, or something that follows it."""
+    after = (request.on_success, request.on_failure)
+    return _size(request) > ASKED_BYTES_MIN or any(
+        isinstance(each, JobRequest) and _is_large(each) for each in after
+    )
+
+
+def _can_go(text: bytes) -> bool:
+    return (
+        _REFERENCE.search(text) is None and not named_in(text) and secret.MARKER_BYTES not in text
+    )

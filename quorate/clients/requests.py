@@ -1,0 +1,367 @@
+"""Builds the body of one job request from Python arguments, so that every way of submitting
+(task, by name, many at once, command line) says the same thing on the wire.
+
+Checks only what cannot be expressed on the wire; ranges and names are the server's to judge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Literal, Protocol, TypedDict, overload
+
+import msgspec
+from msgspec.structs import replace
+
+from ..errors import PayloadInvalid, ValidationError
+from ..wire.many_jobs import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
+from ..wire.parsing.releases import ANY, RELEASE, SAME
+from . import payloads
+from .current_job import comes_first
+from .durations import Duration, to_rfc3339, to_seconds
+from .foreign import to_plain
+from .releases import meant_release
+from .submission_watchers import WATCHERS, trace_here
+
+Priority = int | Literal["critical", "high", "normal", "low"]
+FIRST = 1  # the most urgent
+
+
+class HasId(Protocol):
+    """A handle, or a job as the cluster shows it."""
+
+    @property
+    def id(self) -> str: ...
+
+
+class MakesJobs(Protocol):
+    """A task."""
+
+    def job(self) -> JobRequest: ...
+
+
+class Retry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """How failed attempts are spaced; the server computes the delays."""
+
+    strategy: Literal["exponential", "linear", "fibonacci", "fixed"] = "exponential"
+    base_seconds: float | None = None
+    max_seconds: float | None = None
+    jitter: bool | None = None
+
+
+class JobOptions(TypedDict, total=False):
+    """What may be said about a job besides its name and payload."""
+
+    queue: str
+    priority: Priority
+    max_retries: int
+    retry: Retry | str | Mapping[str, Any]
+    timeout: Duration
+    total_timeout: Duration
+    queue_timeout: Duration
+    tags: Sequence[str]
+
+
+class NeedsOptions(JobOptions, total=False):
+    """JobOptions plus whom a job is for, what it needs, and what follows it."""
+
+    keys: Mapping[str, str]
+    costs: Mapping[str, int]
+    locks: Sequence[str]
+    resources: Mapping[str, float]
+    requires: Mapping[str, str]
+    avoids: Mapping[str, str]
+    prefers: Mapping[str, str]
+    release: str  # of its workers: "same" as who submits it, "any", or a name
+    description: str
+    metadata: Mapping[str, str]
+    on_success: Successor
+    on_failure: Successor
+
+
+class SubmitOptions(NeedsOptions, total=False):
+    """What may be said of one submission."""
+
+    delay: Duration
+    run_at: datetime | str
+    expires_at: datetime | str
+    key: str
+    key_ttl: Duration
+    on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
+    delay_max: Duration  # with "after": for so long further submissions may put it off
+    depends_on: Dependencies
+    outbox: Any  # the user's database connection, whose transaction decides; see `quorate.outbox`
+
+
+class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
+    """One job as POST /v1/jobs takes it."""
+
+    name: str
+    payload: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    queue: str | None = None
+    priority: int | str | None = None
+    delay_seconds: float | None = None
+    run_at: str | None = None
+    max_retries: int | None = None
+    retry: Any = None
+    timeout_seconds: float | None = None
+    total_timeout_seconds: float | None = None
+    queue_timeout_seconds: float | None = None
+    expires_at: str | None = None
+    unique_key: str | None = None
+    unique_ttl_seconds: float | None = None
+    on_conflict: str | None = None
+    delay_max_seconds: float | None = None
+    tags: list[str] | None = None
+    keys: dict[str, str] | None = None
+    costs: dict[str, int] | None = None
+    resources: dict[str, float] | None = None
+    requires: dict[str, str] | None = None
+    avoids: dict[str, str] | None = None
+    prefers: dict[str, str] | None = None
+    description: str | None = None
+    metadata: dict[str, str] | None = None
+    depends_on: list[str] | None = None
+    locks: list[str] | None = None
+    on_success: Any = None
+    on_failure: Any = None
+    traceparent: str | None = None
+
+    def _is_for(self, parameter: str) -> None:
+        """Its payload is the value of this one. That is no field, as it is not sent."""
+        vars(self)["parameter"] = parameter
+
+    def to_json(self) -> bytes:
+        """The JSON text of this request."""
+        return _encoder.encode(self)
+
+    def to_step(self) -> dict[str, Any]:
+        """The fields of this request, as the step of a workflow has them."""
+        fields: dict[str, Any] = msgspec.to_builtins(
+            self, builtin_types=(msgspec.Raw,), enc_hook=to_plain
+        )
+        return fields
+
+
+class Alike(Sequence[JobRequest]):
+    """Jobs that differ in nothing but their payloads. A request is made only where one is asked
+    for: most are sent without."""
+
+    def __init__(self, common: JobRequest, payload_texts: Sequence[bytes]) -> None:
+        """`common` has no payload."""
+        self._common = common
+        self._payload_texts = payload_texts
+
+    def __len__(self) -> int:
+        return len(self._payload_texts)
+
+    @overload
+    def __getitem__(self, place: int) -> JobRequest: ...
+    @overload
+    def __getitem__(self, place: slice) -> Alike: ...
+    def __getitem__(self, place: int | slice) -> JobRequest | Alike:
+        if isinstance(place, slice):
+            return Alike(self._common, self._payload_texts[place])
+        return replace(self._common, payload=msgspec.Raw(self._payload_texts[place]))
+
+    def texts(self) -> AlikeTexts:
+        """What is sent of them."""
+        (common,) = _as_sent((self._common,))
+        return AlikeTexts(common, self._payload_texts)
+
+
+class AlikeTexts(Sequence[bytes]):
+    """What is sent of like jobs: a text for each, or one for all, where the cluster reads that."""
+
+    def __init__(self, common: JobRequest, payload_texts: Sequence[bytes]) -> None:
+        self._common = common
+        self._payload_texts = payload_texts
+        name = b'{"name":' + _encoder.encode(common.name)
+        self._before, self._after = name + b',"payload":', common.to_json()[len(name) :]
+
+    def __len__(self) -> int:
+        return len(self._payload_texts)
+
+    @overload
+    def __getitem__(self, place: int) -> bytes: ...
+    @overload
+    def __getitem__(self, place: slice) -> AlikeTexts: ...
+    def __getitem__(self, place: int | slice) -> bytes | AlikeTexts:
+        if isinstance(place, slice):
+            return AlikeTexts(self._common, self._payload_texts[place])
+        return self._before + self._payload_texts[place] + self._after
+
+    def __iter__(self) -> Iterator[bytes]:
+        before, after = self._before, self._after
+        return iter([before + payload + after for payload in self._payload_texts])
+
+    @property
+    def size(self) -> int:
+        """Of all in bytes."""
+        own = len(self._before) + len(self._after)
+        return sum(map(len, self._payload_texts)) + own * len(self)
+
+    def together(self) -> bytes | None:
+        """One text for all; None if no node takes that much."""
+        common, payloads = self._common.to_json(), b",".join(self._payload_texts)
+        text = b'%b%b,"payloads":[%b]}' % (SENT_ALIKE, common, payloads)
+        is_short = len(common) <= COMMON_BYTES_MAX and len(text) <= ALIKE_BYTES_MAX
+        return text if is_short else None
+
+
+def size_of(texts: Sequence[bytes]) -> int:
+    """Of all in bytes."""
+    return texts.size if isinstance(texts, AlikeTexts) else sum(map(len, texts))
+
+
+def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
+    """What is sent of jobs that are submitted here and now."""
+    if isinstance(requests, Alike):
+        return requests.texts()
+    requests = [*requests]
+    _refuse_more_than_payloads(requests)
+    return [*map(_encoder.encode, _as_sent(requests))]
+
+
+def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
+    """Text that was handed over as JSON, as `msgspec.Raw`, may come from others. Were it more than
+    one value, it could say something else of its job, or bring jobs of its own. What cannot be read
+    at all is left to the node, which refuses that job alone."""
+    for place, request in enumerate(requests):
+        if type(request.payload) is not msgspec.Raw:
+            continue
+        try:
+            _pass_over(request.payload)
+        except RecursionError:
+            continue
+        except msgspec.DecodeError as error:
+            if "trailing characters" in str(error):
+                told = (
+                    f"job {place}: the payload is more than one JSON value, so none was submitted"
+                )
+                raise ValidationError(told, pointer="/payload") from None
+
+
+def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
+    """With what follows from where they are submitted."""
+    if comes_first():
+        requests = [
+            replace(each, priority=FIRST) if each.priority is None else each for each in requests
+        ]
+    if WATCHERS and (traceparent := trace_here()):
+        requests = [
+            each if each.traceparent else replace(each, traceparent=traceparent)
+            for each in requests
+        ]
+    return requests
+
+
+# What is submitted when a job ends: a task, `task.job(payload)`, or the name of one.
+Successor = MakesJobs | JobRequest | str
+Dependencies = str | HasId | Iterable[str | HasId]
+
+_pass_over = msgspec.json.Decoder(msgspec.Raw).decode
+_encoder = msgspec.json.Encoder(enc_hook=to_plain)
+
+# Python option -> (field on the wire, conversion)
+_PLAIN = (
+    "queue", "priority", "max_retries", "on_conflict", "keys", "costs", "resources", "requires",
+    "avoids", "prefers", "description", "metadata",
+)  # fmt: skip
+SECONDS = {
+    "delay": "delay_seconds",
+    "delay_max": "delay_max_seconds",
+    "timeout": "timeout_seconds",
+    "total_timeout": "total_timeout_seconds",
+    "queue_timeout": "queue_timeout_seconds",
+    "key_ttl": "unique_ttl_seconds",
+}
+_INSTANTS = ("run_at", "expires_at")
+_CURES = {
+    "outbox": ": give it to submit or submit_many of a task or an application",
+    "release": " here: what the cluster starts by itself outlives releases, so leave it out",
+}
+
+
+def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Options under their names on the wire. TypeError for an unknown one. Nobody submits this, so
+    nobody's release is meant: see `job_request`."""
+    fields: dict[str, Any] = {}
+    for name, value in options.items():
+        if value is None or (name == "release" and value in (ANY, SAME)):
+            continue
+        if name in _PLAIN:
+            fields[name] = dict(value) if isinstance(value, Mapping) else value
+        elif name in SECONDS:
+            fields[SECONDS[name]] = to_seconds(value)
+        elif name in _INSTANTS:
+            fields[name] = to_rfc3339(value)
+        elif name == "key":
+            fields["unique_key"] = value
+        elif name in ("tags", "locks"):
+            if isinstance(value, str):
+                raise TypeError(f"{name} takes several texts: write [{value!r}]")
+            fields[name] = list(value)
+        elif name == "depends_on":
+            fields["depends_on"] = _ids(value)
+        elif name in ("on_success", "on_failure"):
+            fields[name] = _successor(name, value)
+        elif name == "retry":
+            fields["retry"] = {"strategy": value} if isinstance(value, str) else value
+        else:
+            raise TypeError(f"unknown job option {name!r}{_CURES.get(name, '')}")
+    return fields
+
+
+def _ids(value: Any) -> list[str]:
+    several = [value] if isinstance(value, str) or hasattr(value, "id") else value
+    try:
+        return [each if isinstance(each, str) else str(each.id) for each in several]
+    except (AttributeError, TypeError):
+        raise TypeError(
+            f"depends_on takes handles of jobs or their ids as text, not {value!r}"
+        ) from None
+
+
+def _successor(name: str, value: Any) -> JobRequest:
+    if isinstance(value, str):
+        return JobRequest(name=value)
+    try:
+        request = value if isinstance(value, JobRequest) else getattr(value, "job", lambda: None)()
+    except PayloadInvalid as error:
+        raise PayloadInvalid(
+            f"{name}: {error}; what ended is told by a parameter `job: quorate.EndedJob`, and "
+            "others are given with task.job(...)"
+        ) from None
+    if not isinstance(request, JobRequest):
+        raise TypeError(f"{name} takes a task, task.job(payload) or the name of a task")
+    return _with_object(name, request)
+
+
+def _with_object(name: str, request: JobRequest) -> JobRequest:
+    """The cluster adds the field `job` to the payload, so a single value goes by its name."""
+    if request.payload is msgspec.UNSET or payloads.encode(request.payload).lstrip()[:1] == b"{":
+        return request
+    parameter = vars(request).get("parameter", "job")
+    if parameter == "job":
+        raise PayloadInvalid(
+            f"{name}: the payload of {request.name} must be an object, as it gets the field `job`: "
+            "give a dict, or give the function a further parameter `job: quorate.EndedJob`"
+        )
+    payload = msgspec.Raw(payloads.encode({parameter: request.payload}))
+    return msgspec.structs.replace(request, payload=payload)
+
+
+def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:
+    """A request for task `name`, without a payload if that is UNSET. PayloadInvalid when it has no
+    JSON form."""
+    release = ""
+    if "release" in options:
+        release = meant_release(options["release"] or ANY, name)
+        options = {option: value for option, value in options.items() if option != "release"}
+    request = JobRequest(name=name, **option_fields(options)) if options else JobRequest(name=name)
+    if release:
+        request.requires = {**(request.requires or {}), RELEASE: release}
+    if payload is not msgspec.UNSET:
+        request.payload = msgspec.Raw(payloads.encode(payload))
+    return request

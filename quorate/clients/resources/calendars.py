@@ -1,0 +1,89 @@
+"""/v1/calendars: named days that schedules look at."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date
+from typing import Any
+
+from ...wire.base import Page
+from ...wire.calendars import (
+    CalendarChange,
+    CalendarContent,
+    CalendarDay,
+    CalendarRequest,
+    CalendarSummary,
+    CalendarView,
+    ImportRequest,
+)
+from ..pages import items_of
+from ..transport import Consistency
+from .base import Deletable, Readable
+
+__all__ = ["CalendarDay", "CalendarSummary", "CalendarView", "Calendars", "Day", "Days"]
+
+Day = date | str
+Days = Iterable[Day] | Mapping[Day, str]
+
+
+def _texts(days: Iterable[Day]) -> list[Any]:
+    return [day if isinstance(day, str) else day.isoformat() for day in days]
+
+
+def _days(days: Days) -> list[Any]:
+    if isinstance(days, str):
+        raise TypeError(f"days takes several dates: write [{days!r}]")
+    if isinstance(days, Mapping):
+        labels = list(days.values())
+        return [
+            {"date": text, "label": label} for text, label in zip(_texts(days), labels, strict=True)
+        ]
+    return list(_texts(days))
+
+
+class Calendars(Readable[CalendarView], Deletable[CalendarView]):
+    """Days are dates, texts like "2026-12-25", or a mapping of them to labels. A calendar that a
+    schedule names cannot be deleted: Conflict."""
+
+    path, view = "calendars", CalendarView
+
+    async def list(self, *, consistency: Consistency | None = None) -> Sequence[CalendarSummary]:
+        """Every calendar, by name."""
+        pages, asked = Page[CalendarSummary], {"consistency": consistency}
+        return [each async for each in items_of(self._transport, "/v1/calendars", pages, **asked)]
+
+    async def create(self, name: str, days: Days = (), *, description: str = "") -> CalendarView:
+        """A new calendar. Conflict when the name is taken."""
+        body = CalendarRequest(name, _days(days), description)
+        return await self._ask(CalendarView, "POST", "/v1/calendars", body, replayable=False)
+
+    async def put(self, name: str, days: Days, *, description: str = "") -> CalendarView:
+        """Creates the calendar or sets all of its days."""
+        return await self._put(name, CalendarContent(_days(days), description))
+
+    async def change(
+        self,
+        name: str,
+        *,
+        add: Days = (),
+        remove: Iterable[Day] = (),
+        description: str | None = None,
+    ) -> CalendarView:
+        """Adds and removes days; the schedules that name the calendar are planned anew."""
+        body = CalendarChange(_days(add), _texts(remove), description)
+        return await self._ask(CalendarView, "PATCH", self._at(name), body)
+
+    async def import_holidays(
+        self,
+        name: str,
+        years: Iterable[int],
+        *,
+        country: str | None = None,
+        subdivision: str | None = None,
+        exchange: str | None = None,
+        replace: bool = False,
+    ) -> CalendarView:
+        """Takes the public holidays of a country or the closing days of an exchange into the
+        calendar, which is made if need be and keeps its other days unless `replace` is set."""
+        body = ImportRequest(name, list(years), country, subdivision, exchange, replace)
+        return await self._ask(CalendarView, "POST", "/v1/calendars/import", body, replayable=False)

@@ -1,0 +1,301 @@
+"""The mailboxes of jobs: send messages, wait for replies and read published state."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar, overload
+
+import msgspec
+from msgspec import Raw
+
+from ...errors import (
+    MailboxClosed,
+    MessageRejected,
+    NoReply,
+    NotFound,
+    PayloadInvalid,
+    QuorateError,
+    ResultTimeout,
+)
+from ...wire.mailboxes import DEFAULT_TOPIC, MailboxView, MessageView, SentMessage, StateView
+from .. import payloads
+from ..connection import blocking
+from ..connection.paths import path_of
+from ..current_job import waiting_for_others
+from ..durations import Duration, to_seconds
+from ..handle import WAIT_SECONDS, Handle
+from ..pages import items_of
+from ..requests import HasId, JobRequest, texts_of
+from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
+from ..views import Page
+from .base import Resource
+
+if TYPE_CHECKING:
+    from ..client import Client
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+# A submit-or-send waits so long for the end of a job that has closed its mailbox.
+CLOSED_SECONDS = 30.0
+PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.02, 1.0
+
+
+class HasName(Protocol):
+    """A `Task`, of which only the name is used."""
+
+    @property
+    def name(self) -> str: ...
+
+
+class ByKey(NamedTuple):
+    """The live job of a task that was submitted with this `key`. `queue` is needed only if jobs in
+    several queues have the key."""
+
+    task: HasName | str
+    key: str
+    queue: str | None = None
+
+
+Address = str | HasId | ByKey  # A job id, a handle, or a key.
+Recipient = Address | JobRequest
+
+
+class Messages(Resource[MessageView]):
+    """A job is named by its id, its handle or `ByKey(task, key)`."""
+
+    path, view = "messages", MessageView
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client.transport)
+        self._client = client
+
+    async def send(
+        self,
+        to: Recipient,
+        payload: Any = None,
+        *,
+        topic: str = DEFAULT_TOPIC,
+        expects_reply: bool = False,
+        idempotency_key: str | None = None,
+    ) -> SentMessage:
+        """Stores a message in the mailbox of a job. The function receives it once and in order.
+
+        If `to` is a request such as `task.job(..., key="ann")`, that job is submitted in the same
+        atomic step unless a job has its key. Calls with the same `idempotency_key` send one
+        message. Raises MailboxClosed if the job has ended or takes no more messages, MailboxFull
+        if there is no room, and NotFound if there is no such job."""
+        text = payloads.encode(payload)
+        if isinstance(payload, Raw):  # Text that is more than one value could add fields.
+            _read(text, Raw, "the message")
+        body = {"payload": Raw(text), "topic": topic, "expects_reply": expects_reply}
+        headers = None if idempotency_key is None else {"Idempotency-Key": idempotency_key}
+        if isinstance(to, JobRequest):
+            return await self._submit_or_send(to, body, headers)
+        path = "/v1/messages"
+        if isinstance(to, ByKey):
+            body |= {"task": _task_name(to), "unique_key": to.key, "queue": to.queue}
+        else:
+            path = path_of("jobs", _id_of(to), "messages")
+        return await self._ask(SentMessage, "POST", path, body, headers=headers)
+
+    async def _submit_or_send(
+        self, job: JobRequest, body: dict[str, Any], headers: dict[str, str] | None
+    ) -> SentMessage:
+        large = self._client._large_payloads
+        (stored,) = await large.stored((job,))
+        body = {**body, "job": Raw(texts_of([stored])[0])}
+        give_up_at, pause = blocking.now() + CLOSED_SECONDS, PAUSE_SECONDS
+        while True:
+            try:
+                sent = await self._ask(SentMessage, "POST", "/v1/messages", body, headers=headers)
+                break
+            except MailboxClosed as error:
+                if error.code != MailboxClosed.code or blocking.now() >= give_up_at:
+                    raise
+            with waiting_for_others():  # The job is about to end, and then its key is free.
+                await blocking.sleep(pause)
+            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+        if stored is not job:
+            await large.mark_used((job,), (stored,), (sent.job_id,))
+        return sent
+
+    async def submit_or_send(
+        self,
+        job: JobRequest,
+        payload: Any = None,
+        *,
+        topic: str = DEFAULT_TOPIC,
+        idempotency_key: str | None = None,
+    ) -> Handle[Any]:
+        """`send` to a job that is submitted unless a job has its key. Returns the handle of the job
+        that got the message."""
+        sent = await self.send(job, payload, topic=topic, idempotency_key=idempotency_key)
+        return Handle(self._client, sent.job_id, is_new=sent.is_new_job)
+
+    @overload
+    async def request(
+        self,
+        to: Recipient,
+        payload: Any = None,
+        *,
+        returns: type[T],
+        topic: str = DEFAULT_TOPIC,
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> T: ...
+    @overload
+    async def request(
+        self,
+        to: Recipient,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = DEFAULT_TOPIC,
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+    async def request(
+        self,
+        to: Recipient,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = DEFAULT_TOPIC,
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Sends a message and returns the function's reply. Raises as `send` and `reply` do."""
+        _give_up_at(timeout)  # A wrong timeout or type must not send the message.
+        payloads.decoder_for(returns, "the reply")
+        sent = await self.send(
+            to, payload, topic=topic, expects_reply=True, idempotency_key=idempotency_key
+        )
+        return await self.reply(sent.job_id, sent.id, returns=returns, timeout=timeout)
+
+    async def reply(
+        self, job_id: str, message_id: str, *, returns: Any = Any, timeout: Duration | None = None
+    ) -> Any:
+        """Waits for the reply to a message that was sent with `expects_reply`.
+
+        Raises MessageRejected if the function refuses the message, and NoReply if its job ends
+        first. After ResultTimeout the message stays in the mailbox, and you can wait again."""
+        path = path_of("jobs", job_id, "messages", message_id)
+        view = await self._poll(MessageView, path, timeout, _is_settled)
+        about = f"message {message_id}"
+        if view.status == "replied":
+            return _read(payloads.encode(view.output), returns, f"the reply to {about}")
+        if view.status == "rejected":
+            raise MessageRejected(str(view.output), job_id=job_id, message_id=message_id)
+        if _is_settled(view):
+            was_received = view.status == "unanswered"
+            what = "replying to" if was_received else "receiving"
+            text = f"Job {job_id} has ended without {what} {about}."
+            raise NoReply(text, job_id=job_id, message_id=message_id, was_received=was_received)
+        raise ResultTimeout(
+            f"Job {job_id} has not replied to {about} in time. The message is {view.status} and "
+            f"stays in the mailbox: wait again with messages.reply({job_id!r}, {message_id!r})."
+        )
+
+    @overload
+    async def state(
+        self, of: Address, name: str, returns: type[T], *, wait: Duration | None = 0
+    ) -> T | None: ...
+    @overload
+    async def state(
+        self, of: Address, name: str, returns: Any = Any, *, wait: Duration | None = 0
+    ) -> Any: ...
+    async def state(
+        self, of: Address, name: str, returns: Any = Any, *, wait: Duration | None = 0
+    ) -> Any:
+        """The latest value that the function has published under this name. It needs no worker.
+        Returns None if there is no value after `wait`, or if the job has ended without one. With
+        `wait=None` there is no time limit."""
+        view = await self.published(of, name, wait=wait)
+        if view.published_at is None:
+            return None
+        return _read(payloads.encode(view.payload), returns, f"the state {name!r}")
+
+    async def published(self, of: Address, name: str, *, wait: Duration | None = 0) -> StateView:
+        """`state` with the time of publication, which is None if there is no value."""
+        path = path_of("jobs", await self._job_id(of), "state", name)
+        return await self._poll(
+            StateView, path, wait, lambda view: view.is_final or view.published_at is not None
+        )
+
+    async def mailbox(self, of: Address, *, consistency: Consistency | None = None) -> MailboxView:
+        """Whether the job takes messages, how many are unread, and all its published state."""
+        path = path_of("jobs", await self._job_id(of), "mailbox")
+        return await self._ask(MailboxView, "GET", path, params={"consistency": consistency})
+
+    async def iterate(
+        self, of: Address, *, status: Literal["unread", "received"] | None = None
+    ) -> AsyncIterator[MessageView]:
+        """The messages in the mailbox of a job, oldest first."""
+        path = path_of("jobs", await self._job_id(of), "messages")
+        async for view in items_of(self._transport, path, Page[MessageView], status=status):
+            yield view
+
+    async def undelivered(self) -> AsyncIterator[MessageView]:
+        """The messages whose jobs have ended without receiving them, oldest first."""
+        async for view in items_of(self._transport, "/v1/messages/undelivered", Page[MessageView]):
+            yield view
+
+    async def _job_id(self, of: Address) -> str:
+        if not isinstance(of, ByKey):
+            return _id_of(of)
+        task = _task_name(of)
+        found = (await self._client.jobs.list(name=task, key=of.key, queue=of.queue)).items
+        found = [job for job in found if not job.finished] or found
+        if not found:
+            raise NotFound(f"No job of task {task!r} has this key.", code="unknown_job")
+        if len({job.id for job in found}) > 1:
+            raise QuorateError("Jobs in several queues have this key. Name the queue.")
+        return found[0].id
+
+    async def _poll(
+        self, view: type[V], path: str, timeout: Duration | None, is_done: Callable[[V], bool]
+    ) -> V:
+        """The last answer: one that `is_done`, or the one after which the time was up."""
+        give_up_at = _give_up_at(timeout)
+        with waiting_for_others():
+            while True:
+                seconds = round(max(min(WAIT_SECONDS, give_up_at - blocking.now()), 0.0), 3)
+                found = await self._ask(
+                    view, "GET", path, params={"wait": seconds or None},
+                    answer_seconds=ATTEMPT_TIMEOUT_SECONDS + seconds,
+                )  # fmt: skip
+                if is_done(found) or blocking.now() >= give_up_at:
+                    return found
+
+
+def _give_up_at(timeout: Duration | None) -> float:
+    seconds = float("inf") if timeout is None else to_seconds(timeout)
+    return blocking.now() + seconds
+
+
+def _is_settled(view: MessageView) -> bool:
+    return view.status not in ("unread", "received")
+
+
+def _task_name(address: ByKey) -> str:
+    return address.task if isinstance(address.task, str) else address.task.name
+
+
+def _id_of(job: object) -> str:
+    found = getattr(job, "id", job)
+    if not isinstance(found, str) or isinstance(job, MessageView):
+        raise TypeError(
+            f"Name the job by its id as text, its handle or ByKey(task, key), not by {job!r:.100}."
+        )
+    return found
+
+
+def _read(text: bytes, kind: Any, what: str) -> Any:
+    try:
+        if kind is Raw:
+            return msgspec.json.decode(text, type=Raw)
+        return payloads.decoder_for(kind, what)(text)
+    except (PayloadInvalid, msgspec.DecodeError) as error:
+        reason = str(error).removeprefix("the payload does not fit: ")
+        raise PayloadInvalid(f"{what} does not fit its type: {reason}") from None

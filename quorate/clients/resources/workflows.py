@@ -1,0 +1,273 @@
+"""/v1/workflows: graphs of jobs, and what has become of their steps."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...errors import (
+    Conflict,
+    NotFound,
+    ResultTimeout,
+    TooManyWaiting,
+    ValidationError,
+    WorkflowFailed,
+)
+from ...wire.base import Page
+from ...wire.workflows import (
+    OVER,
+    Condition,
+    EdgeView,
+    ItemCounts,
+    ItemError,
+    StepView,
+    UndoView,
+    WorkflowRequest,
+    WorkflowRetryRequest,
+    WorkflowSummary,
+    WorkflowView,
+)
+from .. import payloads
+from ..batching import is_about_trace
+from ..connection import blocking
+from ..connection.repeated import or_done
+from ..current_job import CURRENT, comes_first, waiting_for_others
+from ..durations import Duration, to_seconds
+from ..endless import unless_endless
+from ..large_outputs import LargeOutputs
+from ..large_payloads import LargePayloads
+from ..offspring import BAD, awaited, claim, is_repeated
+from ..pages import walk
+from ..requests import FIRST, JobRequest
+from ..submission_watchers import submitting, trace_here
+from ..transport import Consistency, Response, Transport
+from ..views import read
+from .base import Resource
+
+__all__ = [
+    "OVER",
+    "Condition",
+    "EdgeView",
+    "ItemCounts",
+    "ItemError",
+    "Run",
+    "StepView",
+    "UndoView",
+    "WorkflowSummary",
+    "WorkflowView",
+    "Workflows",
+]
+
+WAIT_SECONDS = 20.0  # of one blocking request
+
+
+class Workflows(Resource[WorkflowView]):
+    """/v1/workflows"""
+
+    path, view = "workflows", WorkflowView
+
+    def __init__(self, transport: Transport, large_outputs: LargeOutputs) -> None:
+        super().__init__(transport)
+        self.large_outputs = large_outputs
+        self._large = LargePayloads(transport, large_outputs)
+
+    async def submit(
+        self,
+        name: str,
+        steps: Iterable[Mapping[str, Any]],
+        *,
+        key: str | None = None,
+        key_ttl: Duration | None = None,
+        priority: int | str | None = None,
+        keys: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> WorkflowView:
+        """A workflow of steps as the API takes them. With a `key` that is taken, the one that has
+        it, until `key_ttl` after its end. `priority` and `keys` are those of its jobs, unless a
+        step says otherwise. What has not ended within `timeout` fails."""
+        graph: Any = await self._large.steps(list(steps))
+        body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
+        if priority is not None or comes_first():
+            body.priority = FIRST if priority is None else priority  # type: ignore[assignment]
+        if key_ttl is not None:
+            body.key_ttl_seconds = to_seconds(key_ttl)
+        if timeout is not None:
+            body.timeout_seconds = to_seconds(timeout)
+        with submitting((JobRequest(name=name),)):
+            body.traceparent = trace_here() or None
+            response = await self._post(body)
+        view = read(response.body, WorkflowView)
+        if response.status == 200 and view.status in BAD and is_repeated():
+            view = await self._repeat(view, body)
+        claim(self._cancel_all, [(view.id, key)])
+        return view
+
+    async def _post(self, body: WorkflowRequest) -> Response:
+        try:
+            return await self._transport.request("POST", "/v1/workflows", payloads.encode(body))
+        except ValidationError as error:
+            if not is_about_trace(error):
+                raise
+        body.traceparent = None  # of which nodes of an earlier release do not know
+        return await self._transport.request("POST", "/v1/workflows", payloads.encode(body))
+
+    async def _repeat(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
+        """What a job had started and has failed goes on, or begins anew if it is forgotten."""
+        with suppress(Conflict):  # somebody else was faster
+            try:
+                return await self.retry(view.id)
+            except NotFound:
+                get_job = CURRENT.get()
+                anew = replace(body, key=f"{body.key} {get_job().attempt}")
+                return await self._ask(WorkflowView, "POST", "/v1/workflows", anew)
+        return view
+
+    async def _cancel_all(self, ids: Sequence[str]) -> None:
+        for workflow_id in ids:
+            with suppress(Conflict, NotFound):
+                await self.cancel(workflow_id)
+
+    async def get(
+        self, workflow_id: str, *, wait: float | None = None, consistency: Consistency | None = None
+    ) -> WorkflowView:
+        """A workflow; with `wait` (seconds) the answer comes when it is over or time is up."""
+        params = {"wait": None if not wait else round(wait, 3), "consistency": consistency}
+        path, answer_seconds = self._at(workflow_id), 10.0 + (wait or 0.0)
+        return await self._ask(
+            WorkflowView, "GET", path, params=params, answer_seconds=answer_seconds
+        )
+
+    async def list(
+        self,
+        *,
+        status: str | None = None,
+        name: str | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+        consistency: Consistency | None = None,
+    ) -> Page[WorkflowSummary]:
+        """One page of workflows, newest first."""
+        filters = {"status": status, "name": name, "limit": limit, "cursor": cursor}
+        params = {**filters, "consistency": consistency}
+        return await self._ask(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
+
+    async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
+        """All workflows that `list` would page through."""
+        async for item in walk(lambda cursor: self.list(cursor=cursor, **filters)):
+            yield item
+
+    async def cancel(self, workflow_id: str) -> WorkflowView:
+        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        change = self._act(workflow_id, "cancel", {}, replayable=True)
+        return await or_done(change, lambda: self.get(workflow_id), _is_cancelled)
+
+    async def pause(self, workflow_id: str) -> WorkflowView:
+        """None of its jobs are submitted any more; those that were go on."""
+        return await self._act(workflow_id, "pause", {}, replayable=True)
+
+    async def resume(self, workflow_id: str) -> WorkflowView:
+        """Lets a paused workflow go on."""
+        return await self._act(workflow_id, "resume", {}, replayable=True)
+
+    async def retry(self, workflow_id: str, *, failed_only: bool = True) -> WorkflowView:
+        """Runs again what did not complete and what depends on it, or everything."""
+        return await self._act(workflow_id, "retry", WorkflowRetryRequest(failed_only))
+
+    async def _act(
+        self, workflow_id: str, verb: str, body: object, *, replayable: bool = False
+    ) -> WorkflowView:
+        path = self._at(workflow_id, verb)
+        return await self._ask(WorkflowView, "POST", path, body, replayable=replayable)
+
+
+def _is_cancelled(view: WorkflowView) -> bool:
+    """Perhaps what has completed is being undone."""
+    return view.status == "cancelled" or (view.reason or "").startswith("cancelled")
+
+
+def _held_back(view: WorkflowView) -> str:
+    """Which of its steps cannot begin, and by what."""
+    held = [step for step in view.steps if step.status == "running" and step.reason]
+    return "".join(f"; step {step.id} waits: {step.reason}" for step in held[:3])
+
+
+class Run:
+    """One submitted workflow: its id and the ways to follow it."""
+
+    __slots__ = ("_left", "_workflows", "id")
+
+    def __init__(
+        self, workflows: Workflows, workflow_id: str, begun: WorkflowView | None = None
+    ) -> None:
+        self._workflows = workflows
+        self.id = workflow_id
+        # What the submission was told of a run that only its key remembers.
+        self._left = begun if begun is not None and begun.is_forgotten else None
+
+    def __repr__(self) -> str:
+        return f"<Run of workflow {self.id}>"
+
+    async def view(self) -> WorkflowView:
+        """The workflow as it is now."""
+        return self._left or await self._workflows.get(self.id)
+
+    async def cancel(self) -> WorkflowView:
+        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        return await self._workflows.cancel(self.id)
+
+    async def retry(self, *, failed_only: bool = True) -> WorkflowView:
+        """Runs again what did not complete and what depends on it, or everything."""
+        return await self._workflows.retry(self.id, failed_only=failed_only)
+
+    async def wait(self, timeout: Duration | None = None) -> WorkflowView:
+        """The workflow once it is over, whatever its end. ResultTimeout after `timeout`.
+
+        A job that waits without a timeout for a workflow which needs its own end, or what it holds
+        until then, gets Deadlock, or TooManyWaiting."""
+        transport = self._workflows._transport
+        with waiting_for_others(), awaited(self._workflows._cancel_all, self.id):
+            try:
+                async with unless_endless(transport, timeout, workflow_id=self.id):
+                    return await self._wait(timeout)
+            except Conflict as error:
+                if error.code != TooManyWaiting.code:
+                    raise
+                kind = TooManyWaiting.__name__
+                raise TooManyWaiting(
+                    error.message, job_id=self.id, error_type=kind, attempt=0
+                ) from None
+
+    async def _wait(self, timeout: Duration | None) -> WorkflowView:
+        if self._left is not None:
+            return self._left
+        give_up_at = None if timeout is None else blocking.now() + to_seconds(timeout)
+        while True:
+            left = WAIT_SECONDS if give_up_at is None else give_up_at - blocking.now()
+            view = await self._workflows.get(self.id, wait=max(0.0, min(WAIT_SECONDS, left)))
+            if view.finished:
+                return view
+            if give_up_at is not None and blocking.now() >= give_up_at:
+                raise ResultTimeout(f"workflow {self.id} is still {view.status}{_held_back(view)}")
+
+    async def result(self, timeout: Duration | None = None) -> Any:
+        """What the last step returned; of several that nothing followed, a dict by step.
+
+        Raises WorkflowFailed for another end than completed, ResultTimeout after `timeout`."""
+        view = await self.wait(timeout)
+        if view.status != "completed":
+            raise WorkflowFailed(view.reason or f"workflow {self.id} {view.status}", view.id)
+        followed = (step for step in view.steps if step.status != "skipped")
+        sources = {edge.step for step in followed for edge in step.after}
+        ends = {
+            step.id: step.output
+            for step in view.steps
+            if step.id not in sources and step.status == "completed"
+        }
+        for step in view.steps:
+            if step.job_id is not None and step.id in ends and step.output is None:
+                await self._workflows._transport.require_shown(step.job_id)
+        ends = await self._workflows.large_outputs.load(ends)
+        return next(iter(ends.values())) if len(ends) == 1 else ends

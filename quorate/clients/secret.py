@@ -1,0 +1,69 @@
+"""`quorate.Secret`: an explicit reference to a secret that the cluster stores."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Self
+
+from ..errors import PayloadInvalid
+from ..wire.parsing import markers
+from ..wire.parsing.references import EXPLICIT, NAME, without_explicit
+
+# Identifies the references that this process has made; see `wire.parsing.markers`. The variable
+# lets the files that the command line reads contain references, too.
+_GIVEN = os.environ.get("QUORATE_SECRET_MARKER", "")
+if _GIVEN and not markers.MARKER.fullmatch(_GIVEN):
+    raise ValueError(f"QUORATE_SECRET_MARKER must have {markers.MARKER_RULE}")
+MARKER = _GIVEN or os.urandom(16).hex()
+MARKER_BYTES = MARKER.encode()
+
+
+class Secret(str):
+    """Stands for a secret in a payload. The task receives the secret's value as a string.
+
+    >>> await charge.submit(order=7, key=Secret("stripe"))
+    >>> headers = {"Authorization": f"Bearer {Secret('stripe')}"}
+
+    The string is a placeholder that only works in the process that created it. Create it where you
+    submit the job, and do not store it or show it to users."""
+
+    __slots__ = ()
+
+    def __new__(cls, name: str) -> Self:
+        if not isinstance(name, str) or not re.fullmatch(NAME, name):
+            raise ValueError(
+                "Secret() takes the name of a secret, without a tenant: up to 100 letters, digits, "
+                "- and _"
+            )
+        return super().__new__(cls, markers.reference(name, MARKER))
+
+    @property
+    def name(self) -> str:
+        return self.split(":")[1]
+
+    def __repr__(self) -> str:
+        return f"Secret({self.name!r})"
+
+    def __reduce__(self) -> tuple[type[Self], tuple[str]]:
+        return type(self), (self.name,)
+
+
+def resolved(request: bytes) -> bytes:
+    """The request in the form in which it may leave this process. Raises PayloadInvalid."""
+    if request.find(MARKER_BYTES) < 0:
+        return without_explicit(request)
+    try:
+        return markers.resolved(request, MARKER)
+    except markers.Misplaced as error:
+        raise PayloadInvalid(str(error)) from None
+
+
+def resolved_payload(payload: bytes) -> bytes:
+    """The same for a payload."""
+    return markers.resolved_payload(payload, MARKER)
+
+
+def adopted(request: bytes) -> bytes:
+    """A request that another process has resolved, with references of this process."""
+    return markers.with_marker(request, MARKER) if request.find(EXPLICIT) >= 0 else request

@@ -1,0 +1,502 @@
+"""The client for code without an event loop.
+
+A call runs the async client's coroutine in the calling thread, over a blocking socket. Only work
+that must go on in the background, such as renewing a lock or reading a stream, starts a thread with
+an event loop. Inside a running event loop, use the async client instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import inspect
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+
+from ..errors import ClientClosed, ClosedMeanwhile
+from .connection.blocked_loops import warn_inside_loop
+from .connection.blocking import RUNNER
+from .durations import Duration
+from .handle import Handle
+from .transport import Consistency
+from .views import JobView, Why
+
+if TYPE_CHECKING:
+    from ..wire.durable import Name
+    from ..wire.mailboxes import SentMessage
+    from .client import Client
+    from .resources.events import JobEvent
+    from .resources.pieces import Stream
+    from .resources.workflows import Run, WorkflowView
+    from .sync_types import SyncCalls as _Calls
+else:
+    _Calls = object
+
+T = TypeVar("T")
+R = TypeVar("R")
+NOTICE_STOP_SECONDS = 0.1
+
+
+class LoopThread:
+    """A daemon thread that runs an event loop from its first use until `stop`, or until exit.
+
+    `closing` runs there last, so that a script that closes nothing leaves no connection open."""
+
+    def __init__(self, closing: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._closing = closing
+        self._lock = threading.RLock()  # no call may begin once the end has
+        self._is_stopped = False
+        self._pid = os.getpid()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    @property
+    def is_alive(self) -> bool:
+        """False after `stop`, and in a forked child, which has the loop but not its thread."""
+        return not self._is_stopped and self._pid == os.getpid()
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Starts the thread if necessary. Raises ClientClosed if it is too late for that."""
+        with self._lock:
+            if self._loop is None:
+                if not self.is_alive:
+                    raise ClientClosed
+                self._loop = _start_loop(self._ended)
+                atexit.register(self.stop)
+            return self._loop
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs any coroutine on the loop and waits for it. An interrupt (Ctrl-C) cancels it.
+
+        Raises ClientClosed after `stop`, and ClosedMeanwhile when that comes while it waits."""
+        warn_inside_loop(work)
+        with self._lock:
+            if not self.is_alive or self._ended.done():
+                work.close()
+                raise ClientClosed
+            context = copy_context()
+            context.run(RUNNER.set, None)  # A callback of a blocking call may have come here.
+            future = context.run(asyncio.run_coroutine_threadsafe, work, self.loop)
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            raise ClosedMeanwhile from None
+        except BaseException:
+            future.cancel()
+            raise
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine of the client. `Runner` does that without the loop."""
+        return self.run(work)
+
+    def stop(self) -> None:
+        """Ends the calls under way, then the thread; idempotent."""
+        atexit.unregister(self.stop)
+        if not self.is_alive:
+            return
+        with self._lock:
+            was_alive, self._is_stopped = self.is_alive, True
+        if was_alive and self._loop is not None and not self._ended.done():
+            asyncio.run_coroutine_threadsafe(self._end(), self._loop).result()
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._ended.result()
+
+    async def _end(self) -> None:
+        calls = asyncio.all_tasks() - {asyncio.current_task()}
+        for call in calls:  # other threads wait for them
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+        await self._closing()
+
+
+def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEventLoop:
+    """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
+    would count as running in all other greenlets, and Django would refuse their queries."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and not monkey.is_module_patched("threading"):
+        monkey = None
+    started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
+    made: list[asyncio.AbstractEventLoop | Exception] = []
+
+    def serve() -> None:
+        try:
+            made.append(loop := asyncio.new_event_loop())
+        except Exception as error:  # For example, the process has no file descriptors left.
+            made.append(error)
+            return
+        finally:
+            started.release()
+        try:
+            loop.run_forever()
+            loop.close()
+        finally:
+            ended.set_result(None)
+
+    started.acquire()
+    if monkey:
+        monkey.get_original("_thread", "start_new_thread")(serve, ())
+    else:
+        threading.Thread(target=serve, name="quorate-sync", daemon=True).start()
+    started.acquire()
+    if isinstance(made[0], Exception):
+        raise made[0]
+    return made[0]
+
+
+class Runner(LoopThread):
+    """Runs the coroutines of one client for blocking code."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client.close)
+        self._client = client
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs `work` in the calling thread. It must follow the rule of `connection.blocking`, as
+        all methods of the client do; `run` takes any coroutine."""
+        warn_inside_loop(work)
+        if self._is_stopped:
+            work.close()
+            raise ClientClosed
+        token = RUNNER.set(self)
+        try:
+            work.send(None)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        finally:
+            RUNNER.reset(token)
+        return self.run(work)  # It has awaited `on_loop()`, and a task resumes it from there.
+
+    def sleep(self, seconds: float) -> None:
+        """Raises ClosedMeanwhile soon after another thread has called `stop`."""
+        while not self._is_stopped:
+            if seconds <= 0:
+                return
+            time.sleep(min(seconds, NOTICE_STOP_SECONDS))
+            seconds -= NOTICE_STOP_SECONDS
+        raise ClosedMeanwhile
+
+    def stop(self) -> None:
+        """Ends the calls in progress and closes the connections; idempotent."""
+        super().stop()
+        self._is_stopped = True
+        self._client.transport.close_sockets()
+
+
+def weak_call(method: Callable[[], None]) -> Callable[[], None]:
+    """For what is remembered for ever, and must not hold what it belongs to."""
+    found = weakref.WeakMethod(method)
+
+    def call() -> None:
+        if (alive := found()) is not None:
+            alive()
+
+    return call
+
+
+class _Own:
+    """A client and its runner. A forked child gets new ones."""
+
+    def __init__(self, make: Callable[[], Client]) -> None:
+        self._make = make
+        self._begin()
+        os.register_at_fork(after_in_child=weak_call(self._begin))
+
+    def _begin(self) -> None:
+        self.client = self._make()
+        self.thread = Runner(self.client)
+
+
+class _Borrowed:
+    """The client and thread of an application, which may replace them at any time."""
+
+    def __init__(self, parts: Callable[[], tuple[Client, LoopThread]]) -> None:
+        self._parts = parts
+
+    @property
+    def client(self) -> Client:
+        return self._parts()[0]
+
+    @property
+    def thread(self) -> LoopThread:
+        return self._parts()[1]
+
+
+def blocking_view(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
+    """One resource of an application's client, with blocking methods."""
+    return _SyncView(_Borrowed(parts), resource)
+
+
+class _SyncView:
+    """An async object with every coroutine method made blocking, and sub-resources likewise."""
+
+    def __init__(self, own: _Own | _Borrowed, *path: str) -> None:
+        self._own = own
+        self._path = path  # from the client to the object
+
+    def _target(self) -> Any:
+        target: Any = self._own.client
+        for name in self._path:
+            target = getattr(target, name)
+        return target
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name.startswith("__"):  # asked by copy and pickle before there is anything
+                raise AttributeError(name)
+            value = getattr(self._target(), name)
+            if inspect.iscoroutinefunction(value):
+                return self._blocking(name, value)
+            if inspect.isasyncgenfunction(value):
+                return self._iterating(name)
+            if type(value).__module__.startswith("quorate.") and not callable(value):
+                return _SyncView(self._own, *self._path, name)
+            return value
+
+    def _blocking(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            thread = self._own.thread
+            return _wrap(thread.call(getattr(self._target(), name)(*args, **kwargs)), thread)
+
+        call.__name__, call.__doc__ = name, method.__doc__
+        return call
+
+    def _iterating(self, name: str) -> Callable[..., Iterator[Any]]:
+        def iterate(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            source = getattr(self._target(), name)(*args, **kwargs)
+            thread = self._own.thread
+            # Pages are separate requests. Any other iterator holds a stream open on the loop.
+            for item in _iterated(source, thread.call if name == "iterate" else thread.run):
+                yield _wrap(item, thread)
+
+        return iterate
+
+
+def _iterated(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
+    end: Any = object()
+
+    async def following() -> T:
+        return await anext(source, end)
+
+    while (item := run(following())) is not end:
+        yield item
+
+
+class SyncHandle(Generic[R]):
+    """`Handle` with blocking methods."""
+
+    __slots__ = ("_handle", "_thread", "id", "is_new")
+
+    def __init__(self, handle: Handle[R], thread: LoopThread) -> None:
+        self.id = handle.id
+        self.is_new = handle.is_new
+        self._handle = handle
+        self._thread = thread
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    def job(self, *, consistency: Consistency | None = None) -> JobView:
+        """The job as it is now."""
+        return self._thread.call(self._handle.job(consistency=consistency))
+
+    def status(self, *, consistency: Consistency | None = None) -> str:
+        """pending, running, completed, failed, cancelled or skipped."""
+        return self._thread.call(self._handle.status(consistency=consistency))
+
+    def why(self) -> Why:
+        """What keeps the job from starting, or why it ran when it did."""
+        return self._thread.call(self._handle.why())
+
+    def events(self) -> Iterator[JobEvent]:
+        """State, progress and log lines as they come, to the end of the job."""
+        return _iterated(self._handle.events(), self._thread.run)
+
+    def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
+        """`for piece in job.stream()`: see `Handle.stream`."""
+        return SyncStream(self._handle.stream(step=step, only_new=only_new), self._thread)
+
+    def send(
+        self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None
+    ) -> SentMessage:
+        """Stores a message in the job's mailbox; see `Handle.send`."""
+        return self._thread.call(
+            self._handle.send(payload, topic=topic, idempotency_key=idempotency_key)
+        )
+
+    @overload
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: type[T],
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> T: ...
+    @overload
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+    def request(
+        self,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
+        topic: str = "default",
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Sends a message and returns the function's reply; see `Handle.request`."""
+        return self._thread.call(
+            self._handle.request(
+                payload,
+                returns=returns,
+                topic=topic,
+                timeout=timeout,
+                idempotency_key=idempotency_key,
+            )
+        )
+
+    @overload
+    def state(self, name: str, returns: type[T], *, wait: Duration | None = 0) -> T | None: ...
+    @overload
+    def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
+    def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
+        """The latest value that the function has published; see `Handle.state`."""
+        return self._thread.call(self._handle.state(name, returns, wait=wait))
+
+    def cancel(self) -> JobView:
+        """Cancels the job. Conflict if it is finished."""
+        return self._thread.call(self._handle.cancel())
+
+    def wait(self, timeout: Duration | None = None) -> JobView:
+        """The finished job, whatever its end. ResultTimeout after `timeout`."""
+        return self._thread.call(self._handle.wait(timeout))
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """What the task returned; raises like `Handle.result`."""
+        return self._thread.call(self._handle.result(timeout))
+
+
+class SyncStream(Generic[R]):
+    """`Stream` for a plain loop."""
+
+    def __init__(self, stream: Stream[R], thread: LoopThread) -> None:
+        self._stream = stream
+        self._thread = thread
+
+    def __iter__(self) -> Iterator[Any]:
+        return _iterated(aiter(self._stream), self._thread.run)
+
+    @property
+    def result(self) -> R:
+        """What the task returned, once the stream has ended."""
+        return self._stream.result
+
+
+class SyncRun:
+    """`Run`, a submitted workflow, with blocking methods."""
+
+    __slots__ = ("_run", "_thread", "id")
+
+    def __init__(self, run: Run, thread: LoopThread) -> None:
+        self.id = run.id
+        self._run = run
+        self._thread = thread
+
+    def __repr__(self) -> str:
+        return repr(self._run)
+
+    def view(self) -> WorkflowView:
+        """The workflow as it is now."""
+        return self._thread.call(self._run.view())
+
+    def cancel(self) -> WorkflowView:
+        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        return self._thread.call(self._run.cancel())
+
+    def retry(self, *, failed_only: bool = True) -> WorkflowView:
+        """Runs again what did not complete and what depends on it, or everything."""
+        return self._thread.call(self._run.retry(failed_only=failed_only))
+
+    def wait(self, timeout: Duration | None = None) -> WorkflowView:
+        """The workflow once it is over, whatever its end. ResultTimeout after `timeout`."""
+        return self._thread.call(self._run.wait(timeout))
+
+    def result(self, timeout: Duration | None = None) -> Any:
+        """What the last step returned; raises like `Run.result`."""
+        return self._thread.call(self._run.result(timeout))
+
+
+def _wrap(value: Any, thread: LoopThread) -> Any:
+    """Handles keep talking to the cluster, so they must be blocking too; data stays data."""
+    from .resources.workflows import Run  # whom the client has imported by now
+
+    if isinstance(value, Handle):
+        return SyncHandle(value, thread)
+    if isinstance(value, Run):
+        return SyncRun(value, thread)
+    if isinstance(value, list):
+        return [_wrap(item, thread) for item in value]
+    return value
+
+
+class SyncClient(_SyncView, _Calls):
+    """`Client` with blocking methods: `client.jobs.get(id)`, `client.submit(name).result()`.
+
+    One is enough for a whole program: it serves any number of threads at once, and goes on in
+    processes that were forked from this one. Opens nothing before its first call."""
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        retry_seconds: float | None = None,
+        consistency: Consistency | None = None,
+        follow_members: bool = True,
+        key: str | None = None,
+        large_outputs: str | None = None,
+    ) -> None:
+        from .client import Client
+
+        super().__init__(
+            _Own(
+                lambda: Client(
+                    nodes,
+                    retry_seconds=retry_seconds,
+                    consistency=consistency,
+                    follow_members=follow_members,
+                    key=key,
+                    large_outputs=large_outputs,
+                )
+            )
+        )
+
+    def handle(self, job_id: str) -> SyncHandle[Any]:
+        """A handle for a job known by its id."""
+        return SyncHandle(self._own.client.handle(job_id), self._own.thread)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *reason: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connections; idempotent."""
+        self._own.thread.stop()

@@ -1,0 +1,489 @@
+"""One HTTP conversation with a cluster of interchangeable nodes, through failovers.
+
+Repeats a request only where repeating cannot do it twice: nothing was sent, the node refused
+before doing anything, or the request carries an idempotency key. Knows nothing of jobs.
+
+The blocking and the async client share these rules; `connection.blocking` explains how.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import random
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Literal, NamedTuple
+
+from ..wire import late_certificates  # noqa: F401
+
+# isort: split
+import aiohttp
+import msgspec
+
+from ..errors import (
+    ClientClosed,
+    ClosedMeanwhile,
+    OutcomeUnknown,
+    QuorateError,
+    Unavailable,
+    error_from_problem,
+)
+from ..wire.parsing import markers
+from ..wire.parsing.retry_after import retry_after_seconds
+from ..wire.parsing.variables import bare
+from . import payloads, secret
+from .connection import blocking
+from .connection.addresses import Addresses, is_url
+from .connection.credentials import Credentials
+from .connection.http1 import NOT_SENT, Timeout, target_of
+from .connection.line import Line, once
+from .connection.loops import PerLoop
+from .connection.member_discovery import LEADER_HEADER, Following, FollowingThread
+from .connection.paths import path_of
+from .connection.patience import default_seconds
+from .connection.sockets import Sockets
+from .connection.tls_probe import speaks_tls
+from .texts.masking import masked
+
+# How fresh a read is: what the asked node has, what the leader has, or all that was acknowledged.
+Consistency = Literal["stale", "leader", "linearizable"]
+
+PAYLOADS_HEADER = "X-Quorate-Payloads"
+DEFAULT_NODES = (
+    "http://127.0.0.1:8001",
+    "http://127.0.0.1:8002",
+    "http://127.0.0.1:8003",
+    "http://127.0.0.1:8000",
+)
+PART_BYTES_MAX = 4 * 1024 * 1024
+TIMER_SLACK_SECONDS = 0.1  # by which a timeout may come early
+BACKOFF_FIRST_SECONDS = 0.05
+BACKOFF_MAX_SECONDS = 1.0
+CONNECT_TIMEOUT_SECONDS = 3.0
+ATTEMPT_TIMEOUT_SECONDS = 10.0
+SUBMISSIONS = ("/v1/jobs", "/v1/jobs/batch")
+KEY_MARGIN_SECONDS = 300.0
+KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
+# Refused before anything was written to the log, so any request may be repeated.
+NOT_APPLIED_CODES = frozenset(
+    {
+        *("no_quorum", "not_leader", "handed_over", "overloaded", "not_ready"),
+        *("history_unavailable", "memory_full", "disk_full", "connections_full", "backup_failed"),
+    }
+)
+
+_decode_json = msgspec.json.Decoder().decode
+
+
+def node_list(nodes: str | Sequence[str] | None) -> list[str]:
+    """Base URLs from a comma string, a list, or QUORATE_NODES; the scheme may be left out. Raises
+    ValueError."""
+    if nodes is None:
+        # At port 8000 Django's own server would answer 404 to everything.
+        local = DEFAULT_NODES[:-1] if "django" in sys.modules else DEFAULT_NODES
+        nodes = bare(os.environ.get("QUORATE_NODES", "")) or local
+    parts = nodes.split(",") if isinstance(nodes, str) else nodes
+    written = [part.strip().rstrip("/") for part in parts]
+    urls = [url if "://" in url else f"http://{url}" for url in written if url]
+    if wrong := next((url for url in urls if not is_url(url)), None):
+        raise ValueError(
+            f"{masked(wrong)!r} is no address of a node: write one like http://127.0.0.1:8001, and "
+            "several with commas"
+        )
+    if not urls:
+        raise ValueError("no node addresses: give at least one, e.g. http://127.0.0.1:8001")
+    return list(dict.fromkeys(urls))
+
+
+class Response(NamedTuple):
+    """A complete answer. `is_repeated`: to a request that may have been applied before."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    is_repeated: bool = False
+
+    def json(self) -> Any:
+        """The body as JSON; QuorateError when the node answered something else."""
+        if not self.body:
+            return None
+        try:
+            return _decode_json(self.body)
+        except msgspec.DecodeError as error:
+            with contextlib.suppress(ValueError, RecursionError):
+                return json.loads(self.body)  # knows numbers beyond a double, e.g. 1e999
+            raise QuorateError(f"the node's answer is not JSON: {error}") from error
+
+
+class _Failure(NamedTuple):
+    """Why one try gave no answer, and whether the request may have been applied."""
+
+    error: QuorateError
+    applied: bool
+    wait_seconds: float | None = None
+
+
+class Transport:
+    """HTTP requests to the leader if that is one of `nodes`, else to the last one that answered.
+
+    Any node would do, but the others pass on what changes something, which takes a hop more.
+    `nodes` begins with what was given and follows the members of the cluster."""
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        retry_seconds: float | None = None,
+        consistency: Consistency | None = None,
+        follow_members: bool = True,
+        on_trouble: Callable[[str], None] | None = None,
+        credentials: Credentials | None = None,
+    ) -> None:
+        """`consistency` is added to every GET that names none. `on_trouble` hears why a request is
+        tried again."""
+        self.credentials = credentials or Credentials()
+        self._addresses = Addresses(node_list(nodes))
+        self.nodes = self._addresses.nodes
+        self.retry_seconds = retry_seconds
+        self.consistency = consistency
+        self._follow_members = follow_members
+        self._on_trouble = on_trouble
+        self._node = self.nodes[0]
+        self._lines = PerLoop(self._connect, Line.hang_up)
+        self._sockets = Sockets(self.credentials)
+        self._following: FollowingThread | None = None
+        self._first_call = threading.Lock()  # The first blocking call takes it for good.
+        self._is_closed = False
+        self._was_answered = False  # so that the addresses are right
+        # Of what can be sent in parts; less once somebody on the way has refused as much.
+        self.part_bytes_max = PART_BYTES_MAX
+        self.takes_alike = False  # batches whose jobs say only once what they have in common
+        self.hides_payloads = False  # whether an answer came without them, for want of a right
+
+    def session(self) -> aiohttp.ClientSession:
+        """The session of the running loop.
+
+        Raises ClientClosed: nobody would close what a late call opens."""
+        return self._line().session
+
+    def _line(self) -> Line:
+        if self._is_closed:
+            raise ClientClosed
+        return self._lines.get()
+
+    def _open_sockets(self) -> Sockets:
+        if self._is_closed:
+            raise ClientClosed
+        if self._following is None and self._follow_members and self._first_call.acquire(False):
+            self._following = FollowingThread(self, self.credentials, self._addresses)
+        return self._sockets
+
+    def _connect(self) -> Line:
+        # No connection limit: a caller that waits for many results holds many connections,
+        # and must not starve its own submissions.
+        session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0), middlewares=(self.credentials.show, once)
+        )
+        follows = self._follow_members and self._following is None
+        following = Following(self, session, self._addresses) if follows else None
+        return Line(session, self.credentials, following)
+
+    def close_sockets(self) -> None:
+        """Closes a transport that only blocking calls have used, for good; idempotent."""
+        self._is_closed = True
+        self._sockets.close()
+        if self._following is not None:
+            self._following.end()
+
+    async def close(self) -> None:
+        """Closes the connections, for good; idempotent."""
+        self.close_sockets()
+        here = asyncio.get_running_loop()
+        for loop, line in self._lines.take_all():
+            if loop is here or loop.is_closed():
+                await line.close()
+            else:
+                with contextlib.suppress(RuntimeError):  # that loop has ended meanwhile
+                    loop.call_soon_threadsafe(line.hang_up)
+
+    async def require_shown(self, job_id: str) -> None:
+        """For an output of null. Raises AccessDenied if it is none, but is not for this key."""
+        if self.hides_payloads:
+            await self.request("GET", path_of("jobs", job_id, "result"))
+
+    async def json(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        replayable: bool = True,
+        answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
+    ) -> Any:
+        """Request with a JSON body (any encodable value), answer as plain Python values."""
+        raw = None if body is None else payloads.encode(body)
+        response = await self.request(
+            method, path, raw, params=params, replayable=replayable, answer_seconds=answer_seconds
+        )
+        return response.json()
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+        replayable: bool = True,
+        answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
+        waited_seconds: float = 0.0,
+    ) -> Response:
+        """The first definite answer of any node.
+
+        `replayable` means that the server recognises a repetition (by its idempotency key or by
+        the nature of the request), else a lost answer ends the call. Raises Unavailable when
+        `retry_seconds` are over, OutcomeUnknown when the request may have been applied, and the
+        class that fits the problem document for any other refusal.
+
+        `answer_seconds` above the usual ten are what the node may take by the nature of the
+        request, and come on top. The first try has ten, however short `retry_seconds` is.
+        `waited_seconds` of them have passed already.
+        """
+        body, head = (None, {}) if body is None else _with_head(body)
+        head.update(headers or ())
+        query = _query_of(params) if params else {}
+        if method == "GET" and self.consistency is not None:
+            query.setdefault("consistency", self.consistency)
+        retry_seconds, connect_seconds = self.retry_seconds, CONNECT_TIMEOUT_SECONDS
+        if retry_seconds is None:
+            retry_seconds = default_seconds()
+            # Machines that are off do not refuse: each shall have been asked by then.
+            connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
+        if method == "POST" and "Idempotency-Key" not in head:
+            head |= _new_key(path, retry_seconds + answer_seconds)
+        give_up_at = blocking.now() + retry_seconds - waited_seconds
+        held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
+        left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
+        # What is cut short may have been applied: whoever must not repeat it had better not begin.
+        reserve_seconds = 0.0 if replayable else min(2.0, retry_seconds / 5)
+        unknown: OutcomeUnknown | None = None  # which no later refusal makes undone
+        refusal: QuorateError | None = None  # which says more than the silence after it
+        silent: dict[str, str] = {}  # nodes that were asked in vain, and how it went last
+        tries, unspent_seconds = 0, held_seconds
+        while True:
+            timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
+            node, asked_at = self._node, blocking.now() if unspent_seconds else 0.0
+            outcome = await self._try(
+                node, method, path, body=body, query=query, head=head, timeout=timeout,
+                is_repeated=unknown is not None,
+            )  # fmt: skip
+            if isinstance(outcome, Response):
+                return outcome
+            if outcome.applied and method != "GET":
+                unknown = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
+                if not replayable:
+                    raise unknown
+            if self._on_trouble is not None:
+                self._on_trouble(str(outcome.error))
+            tries += 1
+            held = min(_held_seconds(outcome, blocking.now() - asked_at, timeout), unspent_seconds)
+            give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
+            pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
+            left_seconds = give_up_at - blocking.now() - pause
+            # A last try that had hardly any time says no more than that.
+            is_short = timeout.total < connect_seconds
+            silent[node] = (is_short and silent.get(node)) or str(outcome.error)
+            if outcome.error.status:
+                refusal = outcome.error
+            is_asked = self.retry_seconds is not None or len(silent) >= len(self.nodes)
+            if left_seconds <= reserve_seconds and (is_asked or tries >= 2 * len(self.nodes)):
+                if unknown is not None and refusal is not None:
+                    why = str(refusal).partition(";")[0]  # the rest says that nothing was applied
+                    raise OutcomeUnknown(
+                        f"{why}; may have been applied: {unknown}", status=refusal.status
+                    )
+                raise unknown or refusal or Unavailable("; ".join(silent.values()))
+            if self.retry_seconds is None:
+                left_seconds = max(left_seconds, connect_seconds)
+            await self.pause(pause, outcome.error)
+
+    @property
+    def patience_seconds(self) -> float:
+        """How long a call goes on without an answer."""
+        return default_seconds() if self.retry_seconds is None else self.retry_seconds
+
+    async def pause(self, seconds: float, trouble: object) -> None:
+        """Before a call is tried again. Raises ClosedMeanwhile."""
+        if not self._is_closed:
+            await blocking.sleep(seconds)
+        if self._is_closed:
+            raise ClosedMeanwhile(trouble)
+
+    async def _try(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        *,
+        body: bytes | None,
+        query: Mapping[str, Any],
+        head: Mapping[str, str],
+        timeout: Timeout,
+        is_repeated: bool,
+    ) -> Response | _Failure:
+        try:
+            outcome = await self._ask(
+                node, method, path, body=body, query=query, head=head, timeout=timeout
+            )
+        except QuorateError as error:
+            error.is_repeated = is_repeated
+            if is_repeated and method == "DELETE" and error.code.startswith("unknown_"):
+                return Response(204, {}, b"", True)  # it is gone, as was asked for
+            raise
+        if isinstance(outcome, _Failure):
+            self._leave(node, is_silent=not outcome.error.status)
+        else:
+            self._addresses.answered(node)
+            self._was_answered = True
+            leader = outcome.headers.get(LEADER_HEADER)
+            if leader != self._node and method != "GET":
+                self._follow(leader)
+            if is_repeated:
+                return outcome._replace(is_repeated=True)
+        return outcome
+
+    @property
+    def node(self) -> str:
+        """The one that the next request goes to."""
+        return self._node
+
+    def leave(self, node: str) -> None:
+        """It gave no answer to a request that was made without this class."""
+        self._leave(node, is_silent=True)
+
+    def _leave(self, node: str, *, is_silent: bool) -> None:
+        """The next one, unless another request has gone on already."""
+        now = time.monotonic()
+        self._addresses.left(node, now, is_silent=is_silent)
+        if self._node == node:
+            self._node = self._addresses.in_turn(now)[0]
+
+    def _follow(self, leader: str | None) -> None:
+        """The next request goes to the leader, if it can be reached under that address."""
+        if leader is not None and self._addresses.may_follow(leader, time.monotonic()):
+            self._node = leader
+
+    async def _ask(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        *,
+        body: bytes | None,
+        query: Mapping[str, str],
+        head: Mapping[str, str],
+        timeout: Timeout,
+    ) -> Response | _Failure:
+        try:
+            if not blocking.is_blocking():
+                answer = await self._line().ask(
+                    method, node, path, body=body, query=query, head=head, timeout=timeout
+                )
+            else:
+                target = target_of(path, query)
+                answer = self._open_sockets().ask(method, node, target, body, head, timeout)
+            response = Response(*answer)
+            self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
+        except NOT_SENT as error:
+            return _Failure(Unavailable(f"cannot reach {node}: {error}"), applied=False)
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            if not self._was_answered and await speaks_tls(node):
+                told = f"{node} speaks https: write https://{node.partition('://')[2]}"
+                return _Failure(Unavailable(told), applied=False)
+            text = str(error) or type(error).__name__
+            return _Failure(Unavailable(f"{node} gave no answer: {text}"), applied=True)
+        if response.status < 400:
+            return response
+        return _judge(response)
+
+
+def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
+    """How much of a failed try was no outage yet: a node that dies may have held the request until
+    then, as it was asked to. One that let the time run out may have been silent all along."""
+    has_arrived = failure.applied or failure.error.status
+    is_in_time = took_seconds < timeout.total - TIMER_SLACK_SECONDS
+    return took_seconds if has_arrived and is_in_time else 0.0
+
+
+def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
+    """The body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
+    head = {"Content-Type": "application/json"}
+    if body.find(secret.MARKER_BYTES) < 0:
+        return body, head
+    return secret.resolved(body), {**head, markers.HEADER: markers.VERBATIM}
+
+
+def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
+    said = {name: value for name, value in params.items() if value is not None}
+    return {name: value if isinstance(value, list) else str(value) for name, value in said.items()}
+
+
+def refuse(response: Response) -> Exception:
+    """The error that fits a refusal, definite or not."""
+    try:
+        return _judge(response).error
+    except QuorateError as error:
+        return error
+
+
+def _judge(response: Response) -> _Failure:
+    """Raises a definite refusal; returns what may be tried again."""
+    try:
+        problem = response.json()
+    except QuorateError:
+        problem = None
+    if not isinstance(problem, dict):
+        problem = {"detail": response.body[:200].decode(errors="replace")}
+    retry_after = retry_after_seconds(response.headers.get("Retry-After"))
+    error = error_from_problem(response.status, problem, retry_after)
+    if response.status not in (502, 503, 504):
+        raise error
+    if not isinstance(error, Unavailable):
+        error = Unavailable(str(error), status=response.status)
+    applied = problem.get("code") not in NOT_APPLIED_CODES
+    return _Failure(error, applied, retry_after)
+
+
+def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
+    """Full jitter, doubling once per round over the nodes.
+
+    A node's Retry-After counts from the second round on: in the first one another node may know
+    the new leader already."""
+    rounds = min((tries - 1) // nodes, 8)
+    longest = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2**rounds)
+    if asked is not None and rounds > 0:
+        longest = min(BACKOFF_MAX_SECONDS, max(asked, longest))
+    return random.uniform(longest / 4, longest)
+
+
+def _new_key(path: str, call_seconds: float) -> dict[str, str]:
+    """The headers that make a POST idempotent. They are the same for every try."""
+    key = os.urandom(16).hex()
+    if path not in SUBMISSIONS:
+        return {"Idempotency-Key": key}
+    return {"Idempotency-Key": key, "X-Quorate-Key-TTL": _key_ttl(call_seconds)}
+
+
+@lru_cache(maxsize=16)
+def _key_ttl(call_seconds: float) -> str:
+    """For how many seconds the nodes must remember a key that this client made up. Nobody repeats
+    it after the call, and a day of keys would fill the memory of a busy cluster."""
+    return str(round(min(KEY_MARGIN_SECONDS + 2 * call_seconds, KEY_TTL_MAX_SECONDS)))

@@ -1,0 +1,64 @@
+"""Typed views of what the API answers. Unknown fields are ignored, so that an older client reads
+a newer server; every field but the identity has a default, so that the reverse holds too.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TypeVar
+
+import msgspec
+
+from ..errors import QuorateError
+from ..wire.base import Page
+from ..wire.clock import ClockCorrectionView, ClockView, PeerClockView
+from ..wire.cluster import MemberView
+from ..wire.jobs import (
+    FINISHED,
+    EndedJob,
+    JobView,
+    LogEntry,
+    Obstacle,
+    Progress,
+    StartEstimate,
+    TimelineEvent,
+    Why,
+)
+from ..wire.many_jobs import ItemResult
+from ..wire.workers import WorkerView
+
+__all__ = [
+    "FINISHED",
+    "ClockCorrectionView",
+    "ClockView",
+    "EndedJob",
+    "ItemResult",
+    "JobView",
+    "LogEntry",
+    "MemberView",
+    "Obstacle",
+    "Page",
+    "PeerClockView",
+    "Progress",
+    "StartEstimate",
+    "TimelineEvent",
+    "Why",
+    "WorkerView",
+    "read",
+]
+
+T = TypeVar("T")
+
+
+def read(raw: bytes, kind: type[T]) -> T:
+    """`raw` JSON as a `kind`; QuorateError when the server speaks another dialect."""
+    try:
+        return msgspec.json.decode(raw, type=kind, strict=False)
+    except msgspec.ValidationError as first:
+        # One job's number beyond a double (1e999) must not hide a whole page.
+        try:
+            return msgspec.convert(json.loads(raw), kind, strict=False)
+        except (ValueError, RecursionError):
+            raise QuorateError(f"cannot read the node's answer: {first}") from first
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise QuorateError(f"cannot read the node's answer: {error}") from error

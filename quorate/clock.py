@@ -1,3 +1,0 @@
-"""As `quorate.resources.clock`, for programs that import it from here."""
-
-from .resources.clock import *  # noqa: F403

@@ -1,0 +1,19 @@
+"""The extensions that come with Quorate. You can skip them when you read the core.
+
+    celery        Celery's API on a Quorate cluster
+    django        a backend for `django.tasks`, a worker command and admin pages
+    drill         `quorate drill`: failure drills on a running cluster
+    engines       jobs on Docker, Podman, Kubernetes, Ray and Dask
+    importers     `quorate schedules import`: the schedules of other schedulers
+    integrations  Sentry, OpenTelemetry, Prometheus and structlog
+    mcp           `quorate mcp`: a Model Context Protocol server
+    outbox        jobs that commit in a transaction of the user's database
+    tables        incremental loads between databases and files
+
+Programs import them by their documented names, such as `quorate.celery` (see `quorate.aliases`).
+
+Invariants, which `.importlinter` checks:
+
+* The core never imports an extension. It finds extensions in the tables of `quorate.extend`.
+* An extension imports only the public API. The contract lists the remaining exceptions.
+"""

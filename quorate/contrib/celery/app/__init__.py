@@ -1,0 +1,364 @@
+"""`Celery(...)`: an application with Celery's names, whose tasks are jobs of a cluster.
+
+It holds its tasks and settings; what it needs of Quorate is in `scheduler`, which `worker.py` fills
+when a worker loads the application.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime, tzinfo
+from functools import cached_property
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from ....application import django_project
+from ....application.app import Scheduler
+from .. import builtin
+from ..canvas import MAP, STARMAP, Signature, signature
+from ..conf import Settings
+from ..connection import Connection
+from ..control import Control
+from ..exceptions import ImproperlyConfigured
+from ..registry import SHARED, TaskRegistry, make_task
+from ..request import Message, current
+from ..result import AsyncResult, GroupResult
+from ..signals import Signal
+from .task import Task as BaseTask
+from .task import retrying
+
+# What programs reach for and a cluster does not have.
+INSTEAD = {
+    **dict.fromkeys(
+        (*("producer_or_acquire", "pool", "amqp"),),
+        "there is no broker: use app.scheduler.client, or `quorate queues list`",
+    ),
+    **dict.fromkeys(("backend", "events"), "use AsyncResult, or quorate.Client"),
+    "Worker": "write quorate.Worker(app)",
+    "steps": "use app.scheduler.hooks",
+}
+
+
+class Celery:
+    """Tasks, settings and the cluster they go to, which QUORATE_NODES names."""
+
+    def __init__(
+        self,
+        main: str | None = None,
+        *,
+        broker: str | None = None,
+        backend: str | None = None,
+        include: Iterable[str] | None = None,
+        config_source: Any = None,
+        namespace: str | None = None,
+        task_cls: Any = None,
+        set_as_current: bool = True,
+        changes: Mapping[str, Any] | None = None,
+        **settings: Any,
+    ) -> None:
+        self.main = main
+        self.on_after_configure = Signal("app.on_after_configure")
+        self.on_after_finalize = Signal("app.on_after_finalize")
+        given = {"broker_url": broker, "result_backend": backend, "include": include}
+        said = {name: value for name, value in given.items() if value is not None}
+        self.conf = Settings({**said, **(changes or {}), **settings}, self._configured)
+        if config_source is not None:
+            self.config_from_object(config_source, namespace=namespace)
+        self._tasks = TaskRegistry()
+        self._discoveries: list[tuple[Any, str | None]] = []
+        self._is_finalized = False
+        self._task_cls = task_cls or BaseTask
+        if set_as_current:
+            self.set_current()
+        make_task(self, _map, {"name": MAP, "base": BaseTask})
+        make_task(self, _starmap, {"name": STARMAP, "base": BaseTask})
+        builtin.register(self, BaseTask)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.main or '__main__'}>"
+
+    def __getattr__(self, name: str) -> Any:
+        if name in INSTEAD:
+            raise AttributeError(f"app.{name} has no counterpart: {INSTEAD[name]}")
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    @cached_property
+    def Task(self) -> Any:
+        """The base class of this application's tasks. It is imported on first use, because its
+        module often imports the application."""
+        return _imported(self._task_cls)
+
+    def set_current(self) -> None:
+        """From now on `shared_task` and `current_app` mean this one."""
+        _Current.app = self
+
+    set_default = set_current
+
+    @cached_property
+    def scheduler(self) -> Scheduler:
+        """What Quorate's own functions take: its client, its hooks, its tasks."""
+        from ..worker import CeleryScheduler
+
+        return CeleryScheduler(self)
+
+    def __quorate_scheduler__(self, module: str) -> Scheduler:
+        from ..worker import equip
+
+        return equip(self, module)
+
+    # -- settings ----------------------------------------------------------------------------------
+
+    def config_from_object(
+        self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
+    ) -> None:
+        """A module, class or dict, or its name: `config_from_object("django.conf:settings",
+        namespace="CELERY")`."""
+        self.conf.read_from(obj, namespace or "")
+        if force:
+            len(self.conf)
+
+    def config_from_envvar(self, variable_name: str, silent: bool = False, **more: Any) -> None:
+        import os
+
+        if module := os.environ.get(variable_name):
+            self.config_from_object(module)
+        elif not silent:
+            raise ImproperlyConfigured(f"the environment has no {variable_name}")
+
+    def _configured(self) -> None:
+        self.on_after_configure.send(self, source=self.conf)
+
+    @property
+    def timezone(self) -> tzinfo:
+        """The time zone of `crontab` and of `now()`."""
+        name = self.zone_name
+        return datetime.now().astimezone().tzinfo or UTC if name is None else ZoneInfo(name)
+
+    @property
+    def zone_name(self) -> str | None:
+        """None: that of this machine, which the cluster does not know."""
+        zone = self.conf.timezone
+        return str(zone) if zone else "UTC" if self.conf.enable_utc else None
+
+    def now(self) -> datetime:
+        return datetime.now(self.timezone)
+
+    def aware(self, moment: datetime | str) -> datetime:
+        """A naive `eta` or `expires` is UTC, as in Celery, whatever `timezone` says."""
+        if isinstance(moment, str):
+            moment = datetime.fromisoformat(moment)
+        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+
+    def seconds_until(self, moment: datetime | str) -> float:
+        return (self.aware(moment) - datetime.now(UTC)).total_seconds()
+
+    # -- tasks -------------------------------------------------------------------------------------
+
+    def task(self, *args: Any, **options: Any) -> Any:
+        """`@app.task` or `@app.task(bind=True, ...)`: a function as a task."""
+
+        def make(function: Callable[..., Any]) -> Any:
+            return make_task(self, function, options)
+
+        if len(args) == 1 and callable(args[0]):
+            return make(args[0])
+        if args:
+            raise TypeError("@app.task() takes options by name")
+        return make
+
+    def register_task(self, task: Any, **options: Any) -> Any:
+        """For tasks written as classes."""
+        task = task() if isinstance(task, type) else task
+        task.name = task.name or self.gen_task_name(type(task).__name__, type(task).__module__)
+        task._app = self
+        if task.autoretry_for and "run" not in vars(task):
+            task.run = retrying(task, task.run)
+        self._tasks[task.name] = task
+        return task
+
+    def gen_task_name(self, name: str, module: str) -> str:
+        """The module and the name; in a script the name of the application."""
+        if module == "__main__" and self.main:
+            module = self.main
+        return f"{module}.{name}"
+
+    @property
+    def tasks(self) -> TaskRegistry:
+        """All that are known, by name."""
+        self._tasks.complete(self, SHARED)
+        return self._tasks
+
+    @property
+    def current_task(self) -> BaseTask | None:
+        found = current()
+        return found[0] if found else None
+
+    current_worker_task = current_task
+
+    def autodiscover_tasks(
+        self, packages: Any = None, related_name: str | None = "tasks", force: bool = False
+    ) -> None:
+        """Imports the module `tasks` of each package, or of each application of Django, when a
+        worker starts; at once with `force`."""
+        self._discoveries.append((packages, related_name))
+        if force:
+            self._discover()
+
+    def _discover(self) -> None:
+        found, self._discoveries = self._discoveries, []
+        for packages, related_name in found:
+            names = packages() if callable(packages) else packages
+            for package in _django_packages() if names is None else names:
+                _import_related(package, related_name)
+
+    def finalize(self, auto: bool = False) -> None:
+        """Imports the modules that the settings name and those that were to be looked for."""
+        if self._is_finalized:
+            return
+        self._is_finalized = True
+        django_project.set_up()
+        for name in (*(self.conf.imports or ()), *(self.conf.include or ())):
+            importlib.import_module(name)
+        self._discover()
+        _import_views()
+        self.on_after_finalize.send(self)
+
+    def add_periodic_task(
+        self,
+        schedule: Any,
+        sig: Any,
+        args: Any = (),
+        kwargs: Any = None,
+        name: str | None = None,
+        **options: Any,
+    ) -> str:
+        """One more entry of `beat_schedule`; its key."""
+        sig = signature(sig, app=self).clone(args, kwargs)
+        key = name or repr(sig)
+        entry = {"schedule": schedule, "task": sig.task, "args": sig.args, "kwargs": sig.kwargs}
+        entry["options"] = {**sig.options, **options}
+        self.conf.beat_schedule = {**self.conf.beat_schedule, key: entry}
+        return key
+
+    # -- sending -----------------------------------------------------------------------------------
+
+    def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        """Sends a task by its name, which need not be known here."""
+        from ..graph import send
+
+        return send(Signature(name, args, kwargs, options, app=self))
+
+    def signature(self, *args: Any, **options: Any) -> Any:
+        return signature(*args, app=self, **options)
+
+    def AsyncResult(self, id: str, **more: Any) -> AsyncResult:
+        return AsyncResult(id, app=self)
+
+    def GroupResult(self, id: str | None = None, results: Any = (), **more: Any) -> GroupResult:
+        return GroupResult(id, results, app=self)
+
+    def connection(self, *args: Any, **more: Any) -> Connection:
+        """For `with app.connection() as connection:` and `.ensure_connection()`."""
+        return Connection(self)
+
+    connection_for_write = connection_for_read = connection
+    connection_or_acquire = broker_connection = connection
+
+    @cached_property
+    def control(self) -> Control:
+        return Control(self)
+
+    def ignores(self, name: str, message: Message) -> bool:
+        """Whether nobody will see what the task returns."""
+        if message.ignore_result is not None:
+            return message.ignore_result
+        task = self.tasks.get(name)
+        return task.ignores_result if task is not None else bool(self.conf.task_ignore_result)
+
+    def tracks_started(self, name: str) -> bool:
+        own = getattr(self.tasks.get(name), "track_started", None)
+        return bool(self.conf.task_track_started if own is None else own)
+
+    def modules_of(self, name: str) -> list[str]:
+        """Where the exceptions of a task may be known."""
+        task = self.tasks.get(name)
+        return [task.run.__module__] if task is not None else []
+
+    # -- running -----------------------------------------------------------------------------------
+
+    def worker_main(self, argv: list[str] | None = None) -> int:
+        """`worker` with these arguments, as Celery's command line has them."""
+        return self.start(["worker", *([] if argv is None else argv[argv[:1] == ["worker"] :])])
+
+    def start(self, argv: list[str] | None = None) -> int:
+        from ..command import main
+
+        return main(sys.argv[1:] if argv is None else argv, self)
+
+    def close(self) -> None:
+        """Ends its connections."""
+        self.scheduler.use_nodes(self.scheduler.nodes)
+
+    def __enter__(self) -> Celery:
+        return self
+
+    def __exit__(self, *reason: object) -> None:
+        self.close()
+
+
+class _Current:
+    app: Celery | None = None
+
+
+def current_application() -> Celery:
+    """The one made last, or set as the default."""
+    return _Current.app or Celery("default")
+
+
+def _map(task: Any, it: list[Any]) -> list[Any]:
+    function = signature(task).type
+    return [function(item) for item in it]
+
+
+def _starmap(task: Any, it: list[Any]) -> list[Any]:
+    function = signature(task).type
+    return [function(*item) for item in it]
+
+
+def _imported(value: Any) -> Any:
+    if not isinstance(value, str):
+        return value
+    module, _, name = value.replace(":", ".").rpartition(".")
+    return getattr(importlib.import_module(module), name)
+
+
+def _django_packages() -> list[str]:
+    django = sys.modules.get("django.apps")
+    if django is None:
+        raise ImproperlyConfigured(
+            "autodiscover_tasks() without packages asks Django for them: set "
+            "DJANGO_SETTINGS_MODULE, or write autodiscover_tasks(['shop.orders'])"
+        )
+    return [each.name for each in django.apps.get_app_configs()]
+
+
+def _import_views() -> None:
+    """Those of a project of Django: many declare tasks in modules that only their views import, and
+    Celery's worker comes across these while it runs the checks of Django."""
+    conf: Any = sys.modules.get("django.conf")
+    is_set_up = conf is not None and conf.settings.configured
+    if is_set_up and (urls := getattr(conf.settings, "ROOT_URLCONF", None)):
+        importlib.import_module(urls)
+
+
+def _import_related(package: str, related_name: str | None) -> None:
+    """As in Celery, a package or module that does not exist is skipped. An import that fails inside
+    an existing module is an error."""
+    name = package if related_name is None else f"{package}.{related_name}"
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if related_name is None or not f"{name}.".startswith(f"{error.name}."):
+            raise

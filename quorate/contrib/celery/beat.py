@@ -1,0 +1,175 @@
+"""`beat_schedule` as schedules of the cluster, which needs no process for them.
+
+As with beat a run starts beside one that still goes on, and after an outage what was missed runs
+once. Only a schedule with its own `is_due` method needs a process, because that is Python code:
+`Beat` evaluates such entries.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...application import django_connections
+from ...application.definitions import check_schedule
+from ...clients.resources.schedules import ScheduleSpec
+from . import ids, signals
+from .canvas import Signature
+from .exceptions import ImproperlyConfigured
+from .request import Message
+from .schedules import is_custom, timing_of
+from .serialization import decode, encode
+from .submission import job_options
+
+if TYPE_CHECKING:
+    from .app import Celery
+
+logger = logging.getLogger("quorate.celery")
+
+FIELDS = frozenset({"task", "schedule", "args", "kwargs", "options", "relative"})
+# A schedule of the cluster submits one plain job at its time, so it cannot honour these options.
+UNSUPPORTED = frozenset({"countdown", "eta", "link", "link_error", "task_id", "outbox"})
+PAUSE_MAX_SECONDS = 300.0  # Celery's default for beat_max_loop_interval
+PAUSE_MIN_SECONDS = 0.05
+ERROR_PAUSE_SECONDS = 10.0
+
+
+def specs_of(app: Celery) -> list[ScheduleSpec]:
+    """Raises ImproperlyConfigured, which names the entry."""
+    found: dict[str, ScheduleSpec] = {}
+    for name, entry in (app.conf.beat_schedule or {}).items():
+        if is_custom(entry.get("schedule")):
+            continue
+        spec = _spec(app, str(name), entry)
+        if spec.id in found:
+            raise ImproperlyConfigured(f"beat_schedule: two names make the id {spec.id}: {name!r}")
+        found[spec.id] = spec
+    return [*found.values()]
+
+
+def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
+    try:
+        if strange := entry.keys() - FIELDS:
+            raise ImproperlyConfigured(f"unknown field {', '.join(map(str, sorted(strange)))}")
+        if refused := UNSUPPORTED & {*(entry.get("options") or ())}:
+            raise ImproperlyConfigured(
+                f"the option {', '.join(sorted(refused))} is not supported in a schedule. Schedule "
+                "a task that calls apply_async with this option instead"
+            )
+        message = Message(is_periodic=True)
+        sig = Signature(entry["task"], entry.get("args"), entry.get("kwargs"), entry.get("options"))
+        when = timing_of(entry["schedule"], app.zone_name, relative=entry.get("relative", False))
+        options = job_options(app, sig, message, is_step=True)
+        message.nonce = ids.nonce(sig.task, _id(app.main, name))  # each run adds its job id
+        if "schedule" in when and (late := app.conf.beat_cron_starting_deadline):
+            options["catchup_window"] = late
+        spec = ScheduleSpec(
+            id=_id(app.main, name),
+            name=sig.task,
+            payload=msgspec.to_builtins(message),
+            options={**options, **when, "overlap": "allow_all"},
+        )
+        check_schedule(spec.id, spec)
+    except KeyError as error:
+        raise ImproperlyConfigured(f"beat_schedule {name!r} has no {error}") from error
+    except Exception as error:
+        raise ImproperlyConfigured(f"beat_schedule {name!r}: {error}") from error
+    return spec
+
+
+def _id(main: str | None, name: str) -> str:
+    """Several projects may share a cluster, and use the same names."""
+    text = f"{main}:{name}" if main else name
+    return re.sub(r"[^A-Za-z0-9._:-]+", "-", text).strip("-._:")[:128]
+
+
+def announce_run(name: str, message: Message, task_id: str, queue: str) -> None:
+    """Sends the publish signals for one run of a schedule, as Celery's beat process does. The
+    worker calls this before the run's first attempt. Receivers may add to the message's headers."""
+    if not (signals.before_task_publish.receivers or signals.after_task_publish.receivers):
+        return
+    standard = {"task": name, "id": task_id, "root_id": task_id, "parent_id": None, "retries": 0}
+    headers = {**standard, **decode(message.headers)}
+    body: Any = (decode(message.args), decode(message.kwargs), {})
+    details = {"body": body, "headers": headers, "exchange": "", "routing_key": queue}
+    signals.before_task_publish.send(name, **details, properties={}, declare=[], retry_policy={})
+    message.headers = encode({key: value for key, value in headers.items() if key not in standard})
+    signals.after_task_publish.send(name, **details)
+
+
+def _custom_entries(app: Celery) -> dict[str, Mapping[str, Any]]:
+    entries = (app.conf.beat_schedule or {}).items()
+    return {str(name): entry for name, entry in entries if is_custom(entry.get("schedule"))}
+
+
+def warn_of_custom_schedules(app: Celery) -> None:
+    """For a worker that does not evaluate them."""
+    if names := sorted(_custom_entries(app)):
+        logger.warning(
+            "these beat_schedule entries have their own is_due(), so they run only while one "
+            "`python -m quorate.celery beat` or `worker -B` is running: %s",
+            ", ".join(names),
+        )
+
+
+class Beat:
+    """Asks each custom schedule whether it is due, and sends its task if so."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._stopped = threading.Event()
+        self._last_runs: dict[str, datetime] = {}
+
+    def start(self) -> None:
+        threading.Thread(target=self.run, name="quorate-beat", daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+
+    def run(self) -> None:
+        """Returns after `stop`."""
+        signals.beat_init.send(self)
+        entries = _custom_entries(self._app)
+        longest = self._app.conf.beat_max_loop_interval or PAUSE_MAX_SECONDS
+        check_at = dict.fromkeys(entries, 0.0)
+        while check_at:
+            name = min(check_at, key=check_at.__getitem__)
+            if self._stopped.wait(max(check_at[name] - time.monotonic(), 0)):
+                return
+            try:
+                pause = self._check(name, entries[name])
+            except Exception:
+                logger.exception("beat_schedule %r failed, and will be checked again", name)
+                pause = ERROR_PAUSE_SECONDS
+            if django_connections.are_used():
+                django_connections.refresh()
+            check_at[name] = time.monotonic() + max(min(pause, longest), PAUSE_MIN_SECONDS)
+        self._stopped.wait()
+
+    @property
+    def app(self) -> Celery:
+        """Receivers of `beat_init` read `sender.app`."""
+        return self._app
+
+    def _check(self, name: str, entry: Mapping[str, Any]) -> float:
+        """Returns the seconds until the next check."""
+        app, tag = self._app, f"beat:{_id(self._app.main, name)}"[:128]
+        if name not in self._last_runs:  # after a restart, the cluster knows the last run
+            client, thread = app.scheduler.sync_parts()
+            jobs = thread.call(client.jobs.list(tag=tag, limit=1)).items
+            self._last_runs[name] = (jobs[0].created_at if jobs else None) or app.now()
+        is_due, pause = entry["schedule"].is_due(self._last_runs[name].astimezone(app.timezone))
+        if is_due:
+            options = dict(entry.get("options") or {})
+            options["tags"] = [*options.get("tags", ()), tag]
+            sig = Signature(entry["task"], entry.get("args"), entry.get("kwargs"), options, app=app)
+            sig.apply_async()
+            self._last_runs[name] = app.now()
+        return PAUSE_MAX_SECONDS if pause is None else float(pause)

@@ -1,0 +1,209 @@
+"""`python -m quorate.celery -A proj worker -l info -Q mail -c 4`: the command line of Celery, as
+Procfiles and units have it, for `quorate worker`."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import logging
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from .exceptions import ImproperlyConfigured
+
+if TYPE_CHECKING:
+    from .app import Celery
+
+INSTEAD = {
+    "call": "quorate submit NAME --payload '{\"args\": [1, 2]}'",
+    "control": "quorate queues, quorate tasks and quorate workers",
+    "events": "the dashboard of a node",
+    "flower": "the dashboard of a node",
+    "inspect": "quorate jobs list --status running, and quorate workers list",
+    "list": "quorate queues list",
+    "migrate": "nothing: there is no broker",
+    "multi": "one `worker` for each unit of your system",
+    "purge": "quorate queues purge NAME",
+    "report": "quorate cluster status",
+    "result": "quorate jobs show ID",
+    "shell": "python, and `from proj.celery import app`",
+    "status": "quorate workers list",
+}
+# Flags that say how workers talk to each other by a broker, or where beat keeps its times.
+UNUSED = (
+    *("--without-gossip", "--without-mingle", "--without-heartbeat", "--task-events"),
+    *("--no-color", "--disable-prefetch", "--purge-offline"),
+)
+UNUSED_WITH_VALUE = ("--heartbeat-interval", "--prefetch-multiplier", "--statedb", "--optimization")
+LEVELS = {"FATAL": "error", "CRITICAL": "error", "ERROR": "error", "WARNING": "warning"}
+AT_ONCE = "a worker stores the schedules at its start, and the cluster runs them"
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m quorate.celery", description=__doc__)
+    parser.add_argument("-A", "--app", help="module of the application, or module:name")
+    parser.add_argument(
+        "-b", "--broker", help="only orders priorities: QUORATE_NODES names the cluster"
+    )
+    parser.add_argument("--workdir", help="the folder to begin in")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
+    worker = commands.add_parser("worker", help="run tasks until a signal ends it")
+    beat = commands.add_parser("beat", help="run the schedules that have their own is_due()")
+    for each in (worker, beat):
+        each.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+        each.add_argument("-l", "--loglevel", default="info")
+        each.add_argument("-f", "--logfile", help="in place of stderr")
+        each.add_argument("-s", "--schedule", "--schedule-filename", help="has no use")
+        each.add_argument("-S", "--scheduler", help="see beat_scheduler")
+        each.add_argument("--pidfile", help="has no use")
+    add = worker.add_argument
+    add("-Q", "--queues", help="queues to serve, separated by commas")
+    add("-c", "--concurrency", type=int, help="tasks at a time (one for each core)")
+    add("-P", "--pool", help="prefork, threads or solo")
+    add("-n", "--hostname", help="how the worker is shown")
+    add(
+        "-B",
+        "--beat",
+        action="store_true",
+        help="also run the schedules that have their own is_due()",
+    )
+    add("--autoscale", metavar="MAX,MIN", help="MAX tasks at a time")
+    add("--max-tasks-per-child", type=int)
+    add("--max-memory-per-child", type=int, metavar="KIB")
+    add("--time-limit", type=float)
+    add("--soft-time-limit", type=float)
+    add("-E", *UNUSED, action="store_true", help=argparse.SUPPRESS)
+    add("-O", *UNUSED_WITH_VALUE, help=argparse.SUPPRESS)
+    return parser
+
+
+def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
+    """The exit code."""
+    given = list(sys.argv[1:] if argv is None else argv)
+    commands = (
+        word
+        for before, word in zip(["", *given], given, strict=False)
+        if word in (*INSTEAD, "worker", "beat") and before not in ("-A", "--app", "--workdir")
+    )
+    if (wanted := next(commands, "")) in INSTEAD:
+        print(f"there is no `{wanted}` here: use {INSTEAD[wanted]}", file=sys.stderr)
+        return 2
+    args = _parser().parse_args(given)
+    if args.workdir:
+        os.chdir(args.workdir)
+    sys.path.insert(0, str(Path.cwd()))
+    level = args.loglevel.upper()
+    args.loglevel = LEVELS.get(level, level.lower())
+    try:
+        spec, found = (find(args.app)) if app is None else _place_of(app)
+        if args.broker:
+            found.conf.broker_url = args.broker
+        if args.scheduler:
+            found.conf.beat_scheduler = args.scheduler
+        if args.logfile:
+            log = os.open(shown_name(args.logfile), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+            os.dup2(log, sys.stderr.fileno())
+        return _beat(args, spec, found) if args.command == "beat" else _worker(args, spec, found)
+    except ImproperlyConfigured as error:
+        print(f"quorate: {error}", file=sys.stderr)
+        return 2
+
+
+def find(name: str | None) -> tuple[str, Celery]:
+    """The application that `-A` means, and `module:name` for it. Raises ImproperlyConfigured."""
+    from .app import Celery
+
+    name = name or os.environ.get("CELERY_APP")
+    if not name:
+        raise ImproperlyConfigured("-A names the module of the application: -A proj")
+    module_name, _, attribute = name.partition(":")
+    for place in (module_name, f"{module_name}.celery"):
+        try:
+            module = importlib.import_module(place)
+        except ModuleNotFoundError as error:
+            if error.name not in (place, module_name):
+                raise
+            continue
+        wanted = [attribute] if attribute else ["app", "celery", "celery_app", *vars(module)]
+        for each in wanted:
+            if isinstance(found := getattr(module, each, None), Celery):
+                return f"{place}:{each}", found
+    raise ImproperlyConfigured(f"{name!r} has no Celery application: write -A module:name")
+
+
+def _place_of(app: Celery) -> tuple[str, Celery]:
+    """Of an application that a program has started itself: the worker imports that as a module."""
+    from .worker import place_of
+
+    name, attribute = place_of(app)
+    if not name:
+        raise ImproperlyConfigured("put the application into a module, and name it: -A module:name")
+    own = Path(str(sys.modules[name].__file__)).stem if name == "__main__" else name
+    return find(f"{own}:{attribute}")
+
+
+def _worker(args: Any, spec: str, app: Celery) -> int:
+    from ...cli import main as quorate
+    from .lifecycle import SETTINGS_VARIABLE
+    from .worker import CeleryScheduler, queues_of
+
+    if args.autoscale and not args.concurrency:
+        args.concurrency = max(int(each) for each in args.autoscale.split(","))
+    flags = {
+        "task_time_limit": args.time_limit,
+        "task_soft_time_limit": args.soft_time_limit,
+        "worker_pool": args.pool,
+        "worker_concurrency": args.concurrency,
+        "worker_max_tasks_per_child": args.max_tasks_per_child,
+        "worker_max_memory_per_child": args.max_memory_per_child,
+    }
+    settings = {name: value for name, value in flags.items() if value}
+    app.conf.update(settings)
+    os.environ[SETTINGS_VARIABLE] = json.dumps(settings)
+    if isinstance(app.scheduler, CeleryScheduler):
+        app.scheduler.lifecycle.runs_beat = args.beat
+    command = ["worker", spec, "--log-level", args.loglevel]
+    if not args.queues:
+        app.finalize()  # which imports the modules that may declare native tasks
+        native = {task.options.get("queue", "default") for task in app.scheduler.tasks.values()}
+        args.queues = ",".join([*queues_of(app), *sorted(native - {*queues_of(app)})])
+    command += ["--queues", args.queues]
+    if args.hostname:
+        command += ["--name", shown_name(args.hostname)]
+    return quorate(command)
+
+
+def shown_name(pattern: str) -> str:
+    """With the name of this machine for `%h`, and its parts for `%n` and `%d`."""
+    host = os.uname().nodename
+    name, _, domain = host.partition(".")
+    for sign, value in {"%h": host, "%n": name, "%d": domain, "%i": "", "%I": ""}.items():
+        pattern = pattern.replace(sign, value)
+    return pattern
+
+
+def _beat(args: Any, spec: str, app: Celery) -> int:
+    """Stays until a signal even if it has nothing to do, or a supervisor would restart it."""
+    from ...clients.texts.log_lines import configure
+    from .beat import Beat
+    from .lifecycle import set_up_logging
+    from .worker import equip
+
+    configure(args.loglevel.upper(), is_json=False)
+    scheduler = equip(app, "")
+    scheduler.name = spec
+    set_up_logging()
+    client, thread = scheduler.sync_parts()
+    stored = thread.run(scheduler.sync_schedules(client))
+    text = "%d schedules are stored. No process is needed for them: %s"
+    logging.getLogger("quorate.celery").info(text, len(stored), AT_ONCE)
+    beat = Beat(app)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda number, frame: beat.stop())
+    beat.run()
+    return 0

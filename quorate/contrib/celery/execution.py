@@ -1,0 +1,354 @@
+"""Runs a task once with its hooks and signals, in a worker or eagerly.
+
+A job runs again only if its task asks for a retry. The job's checkpoint holds the number of retries
+and any changed arguments. A retry that changes more than that continues in a new job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import time
+import traceback
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...application.context import Context, current
+from ...errors import RETRY_LATER_SECONDS_MAX, RetryLater
+from ...wire.parsing.limits import CHECKPOINT_BYTES_MAX
+from . import builtin, ids, records, signals, states
+from .exceptions import Ignore, Reject, Retry, TaskRevokedError, exception_of
+from .graph import WorkerSender
+from .request import Message, Request, running
+from .serialization import decode, encode
+from .soft_limit import call_within
+
+if TYPE_CHECKING:
+    from .app.task import Task
+
+logger = logging.getLogger("quorate.celery")
+
+REQUEUE_SECONDS = 1.0
+SOON_SECONDS = 1.0
+
+
+class Replaced(BaseException):
+    """The task has given its place to another one, which returned this."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+
+class ExceptionInfo:
+    """What Celery's hooks and signals get as `einfo`."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.exception, self.type = error, type(error)
+        self.tb = error.__traceback__
+        self.traceback = "".join(traceback.format_exception(error))
+
+    def __str__(self) -> str:
+        return self.traceback
+
+
+class Outcome(msgspec.Struct):
+    """`value`: what was returned, or the exception."""
+
+    state: str
+    value: Any = None
+    info: ExceptionInfo | None = None
+
+
+def execute(
+    task: Task, request: Request, on_return: Callable[[Any], None] | None = None
+) -> Outcome:
+    """Calls the task function with its hooks and signals. `on_return` gets the return value before
+    the hooks do; if it raises, the task has failed."""
+    with running(task, request):
+        args, kwargs, task_id = request.args, request.kwargs, request.id or ""
+        told = {"task_id": task_id, "task": task, "args": args, "kwargs": kwargs}
+        signals.task_prerun.send(task, **told)
+        outcome = _call(task, request)
+        if on_return is not None and outcome.state == states.SUCCESS:
+            try:
+                on_return(outcome.value)
+            except Exception as error:
+                outcome = Outcome(states.FAILURE, error, ExceptionInfo(error))
+        tell(task, request, outcome)
+        value, info = outcome.value, outcome.info
+        if outcome.state in (states.SUCCESS, states.FAILURE):
+            _hook(request, task.after_return, outcome.state, value, task_id, args, kwargs, info)
+        signals.task_postrun.send(task, **told, retval=value, state=outcome.state)
+        return outcome
+
+
+def _hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
+    """In a worker, an exception in a hook is logged and does not change the task's outcome."""
+    try:
+        hook(*args)
+    except Exception:
+        if request.is_eager:
+            raise
+        logger.exception("A hook of task %s[%s] raised an exception.", request.task, request.id)
+
+
+def _call(task: Task, request: Request) -> Outcome:
+    def call() -> Any:
+        task.before_start(request.id or "", request.args, request.kwargs)
+        return function(*request.args, **request.kwargs)
+
+    is_plain = type(task).__call__ is _plain_call()
+    request.is_entered = is_plain
+    function: Callable[..., Any] = task.run if is_plain else task
+    limit = request.soft_time_limit or task.soft_time_limit or task.app.conf.task_soft_time_limit
+    try:
+        value = call_within(limit, call)
+        if request.wanted_retry is not None:
+            raise request.wanted_retry
+        if inspect.iscoroutine(value):  # Celery cannot run these
+            value = asyncio.run(value)
+        return Outcome(states.SUCCESS, value)
+    except Replaced as replaced:
+        return Outcome(states.SUCCESS, replaced.value)
+    except Ignore as error:
+        return Outcome(states.IGNORED, error)
+    except Reject as error:
+        return Outcome(states.REJECTED, error)
+    except RetryLater as error:  # Celery's Retry is one
+        return Outcome(states.RETRY, error, ExceptionInfo(error))
+    except Exception as error:
+        return Outcome(states.FAILURE, error, ExceptionInfo(error))
+
+
+def _plain_call() -> Any:
+    from .app.task import Task
+
+    return Task.__call__
+
+
+def tell(task: Task, request: Request, outcome: Outcome) -> None:
+    """The hooks and signals of this end."""
+    value, info, task_id = outcome.value, outcome.info, request.id or ""
+    args, kwargs = request.args, request.kwargs
+    if outcome.state == states.SUCCESS:
+        _hook(request, task.on_success, value, task_id, args, kwargs)
+        signals.task_success.send(task, result=value)
+    elif outcome.state == states.RETRY:
+        reason = getattr(value, "exc", None) or value
+        _hook(request, task.on_retry, reason, task_id, args, kwargs, info)
+        signals.task_retry.send(task, request=request, reason=value, einfo=info)
+    elif outcome.state == states.FAILURE and info is not None:
+        _hook(request, task.on_failure, value, task_id, args, kwargs, info)
+        signals.task_failure.send(
+            task, task_id=task_id, exception=value, args=args, kwargs=kwargs,
+            traceback=value.__traceback__, einfo=info,
+        )  # fmt: skip
+
+
+# -- in a worker -----------------------------------------------------------------------------------
+
+
+class Kept(msgspec.Struct, omit_defaults=True):
+    """What a job that runs again has left for its next attempt. Arguments only if they changed."""
+
+    retries: int = 0
+    until: float = 0.0  # in seconds since 1970: not before
+    args: list[Any] | None = None
+    kwargs: dict[str, Any] | None = None
+    is_long: bool = True  # The pause may be longer than the cluster postpones a job at a time.
+    attempt: int = 0  # The attempt that ended on purpose. Any but the next one is a redelivery.
+
+
+def work(task: Task, message: Message) -> Any:
+    """Runs one attempt of a job. The cluster stores what this function returns or raises."""
+    context = current()
+    sender = WorkerSender(task.app, context, message)
+    if task.name in builtin.INTERNAL:
+        return builtin.run(task.name, sender)
+    left = context.last_checkpoint
+    kept = Kept() if left is None else msgspec.convert(left, Kept)
+    if kept.is_long and kept.until - time.time() > SOON_SECONDS:
+        kept.attempt = context.attempt
+        context.checkpoint(msgspec.to_builtins(kept))
+        raise RetryLater(kept.until - time.time(), "The retry is not due yet.")
+    request = request_of_job(task, message, context, kept)
+    request.sender = sender
+    sender.begin_run(kept.retries)
+    if message.about is not None:
+        if (given := _of_failure(task, message)) is None:
+            return None
+        request.args = (*given, *request.args)
+    if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
+        revoked = records.state_of(states.REVOKED, TaskRevokedError(reason))
+        builtin.end_chain(sender, message, revoked)
+        is_expired = reason == states.EXPIRED
+        signals.task_revoked.send(
+            task, request=request, terminated=False, signum=None, expired=is_expired
+        )
+        return records.as_output(revoked)
+    signals.task_received.send(task, request=request)
+    output = None
+
+    def on_return(value: Any) -> None:
+        nonlocal output
+        if _stores_result(task, message):
+            output = encode(value)
+        if message.canvas.chain and not request.chain:
+            output = records.as_output({"state": states.SUCCESS, "meta": output})
+        sender.go_on(request, value)
+
+    outcome = execute(task, request, on_return)
+    value = outcome.value
+    if outcome.state == states.SUCCESS:
+        return output
+    if outcome.state == states.IGNORED and message.is_workflow_step:
+        return _said(request)
+    if isinstance(value, Retry):
+        _retry(sender, request, value, kept)
+    elif outcome.state == states.REJECTED and value.requeue:
+        raise RetryLater(REQUEUE_SECONDS, f"rejected: {value.reason}")
+    if request.is_replaced:
+        return records.as_output({"state": records.MOVED})
+    if outcome.state == states.IGNORED:
+        return records.as_output(records.state_of(*request.said_state or (states.PENDING, None)))
+    if outcome.state != states.RETRY:
+        records.log_state(context, states.FAILURE, value)
+    raise value
+
+
+def _stores_result(task: Task, message: Message) -> bool:
+    """A canvas needs the results of its tasks even if the tasks ignore them."""
+    if message.canvas.member or message.canvas.chain:
+        return True
+    ignores = message.ignore_result
+    return not (task.ignores_result if ignores is None else ignores)
+
+
+def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
+    """Finds the revocations that the cluster cannot apply by itself."""
+    if request.expires and datetime.fromisoformat(request.expires) <= datetime.now(UTC):
+        return states.EXPIRED
+    if sender.message.may_be_revoked or sender.context.attempt > 1:
+        store = sender.store
+        with builtin.waiting_for_cluster():
+            if store.run(store.is_revoked(request.id or "", sender.context.job_id)):
+                return "revoked"
+    return None
+
+
+def request_of_job(task: Task, message: Message, context: Context, kept: Kept) -> Request:
+    args, kwargs = _arguments(task, message, kept)
+    task_id, canvas, conf = ids.task_id_of(message, context.job_id), message.canvas, task.app.conf
+    hard = message.time_limit or task.time_limit or conf.task_time_limit
+    soft = message.soft_time_limit or task.soft_time_limit or conf.task_soft_time_limit
+    delivery_info = {
+        "exchange": "",
+        "routing_key": message.queue or context.queue,
+        "priority": message.priority or 0,
+        "redelivered": context.attempt > kept.attempt + 1,
+    }
+    return Request(
+        id=task_id,
+        args=args,
+        kwargs=kwargs,
+        retries=kept.retries or message.retries,
+        called_directly=False,
+        headers=decode(message.headers) or None,
+        properties={
+            "correlation_id": task_id,
+            "priority": message.priority or 0,
+            **decode(message.properties),
+        },
+        delivery_info=delivery_info,
+        hostname=context.worker_id,
+        root_id=message.root_id or task_id,
+        parent_id=message.parent_id,
+        group=message.group,
+        group_index=message.group_index,
+        correlation_id=task_id,
+        eta=datetime.fromtimestamp(kept.until, UTC).isoformat() if kept.until else message.eta,
+        expires=message.expires,
+        priority=message.priority,
+        timelimit=[hard, soft],
+        time_limit=hard,
+        soft_time_limit=soft,
+        ignore_result=message.ignore_result,
+        replaced_task_nesting=message.replaced_task_nesting,
+        chain=decode(canvas.chain[::-1]) or None,  # Celery keeps the next task last.
+        callbacks=decode(canvas.callbacks) or None,
+        errbacks=decode(canvas.errbacks) or None,
+        chord={"header": canvas.member.chord} if canvas.member else None,
+        task=task.name,
+    )
+
+
+def _arguments(task: Task, message: Message, kept: Kept) -> tuple[list[Any], dict[str, Any]]:
+    if kept.args is not None:
+        return decode(kept.args), decode(kept.kwargs or {})
+    if message.event is not None:  # A webhook or an event rule has submitted the job.
+        fields = {"event": message.event, "body": message.body}
+        fields |= {"headers": message.headers} if message.headers else {}
+        try:
+            task.check_arguments((), fields)
+        except TypeError:
+            return [*fields.values()], {}
+        return [], fields
+    args = builtin.with_chord_results(task.app, decode(message.all_args))
+    return args, decode(message.kwargs)
+
+
+def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: Kept) -> None:
+    """Prepares the next attempt of this job, or sends a new job if the retry needs one."""
+    context, when = sender.context, retry.when or 0
+    if isinstance(when, datetime):
+        when = sender.app.seconds_until(when)
+    seconds = when.total_seconds() if isinstance(when, timedelta) else float(when)
+    retry.retry_after_seconds = max(seconds, 0)
+    after = Kept(request.retries + 1, time.time() + seconds, kept.args, kept.kwargs)
+    after.attempt, after.is_long = context.attempt, seconds > RETRY_LATER_SECONDS_MAX
+    if (sig := retry.sig) is not None:
+        if (list(sig.args), sig.kwargs) != (list(request.args), request.kwargs):
+            after.args, after.kwargs = encode(sig.args), encode(sig.kwargs)
+        is_large = len(msgspec.json.encode(after)) > CHECKPOINT_BYTES_MAX - 1024
+        has_changed = sig.options or (request.headers or {}) != decode(sender.message.headers)
+        if (has_changed or is_large) and not sender.message.is_workflow_step:
+            error = records.error_fields(retry.exc or retry)
+            sender.retry(request, sig.clone(countdown=seconds, retries=after.retries), error)
+            return
+    context.checkpoint(msgspec.to_builtins(after))
+    records.log_state(context, states.RETRY, retry.exc or retry)
+
+
+# -- steps of workflows, which is how protocol 1 ran canvases --------------------------------------
+
+
+def _said(request: Request) -> Any:
+    """The end of a task that raised Ignore: what it has said of itself, if that is an end."""
+    state, meta = request.said_state or ("", None)
+    if state not in states.EXCEPTION_STATES:
+        return encode(meta) if state == states.SUCCESS else None
+    told = meta if isinstance(meta, dict) else {"exc_message": meta}
+    text = told.get("exc_message")
+    text = "".join(map(str, text)) if isinstance(text, (list, tuple)) else str(text or state)
+    raise exception_of(str(told.get("exc_type") or "Ignore"), text)
+
+
+def _of_failure(task: Task, message: Message) -> tuple[Any, ...] | None:
+    """What a task is called with that stands for the failure of another one: the id of that, or, if
+    it takes more, a request, the exception and the traceback. None: that one was only revoked."""
+    about = message.about or {}
+    error_type = about.get("error_type") or ""
+    if about.get("status") != "failed" or error_type == states.EXPIRED:
+        return None
+    if message.is_immutable:
+        return ()
+    task_id = message.parent_id or str(about.get("id"))
+    if not task.takes_failure_details(message.args, message.kwargs):
+        return (task_id,)
+    error = exception_of(error_type, about.get("error_message") or "", [task.run.__module__])
+    request = Request(id=task_id, task=about.get("name"), called_directly=False)
+    return request, error, about.get("traceback")

@@ -1,0 +1,195 @@
+"""Fills the Scheduler of a Celery application with what a worker needs: its tasks, its schedules,
+its worker settings, and hooks that send its signals."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import TYPE_CHECKING, Any
+
+from ...application.app import Scheduler
+from ...application.context import current
+from ...application.worker_defaults import WorkerDefaults, WorkerFlags
+from ...clients.requests import job_request
+from ...clients.views import EndedJob
+from . import beat, ids, revocations, signals
+from .builtin import INTERNAL
+from .exceptions import ImproperlyConfigured
+from .execution import work
+from .lifecycle import Lifecycle, concurrency_of, run_django_checks
+from .request import Message
+from .routes import priority_of, queue_name, route_of
+from .submission import LOSSES_MAX, NO_LIMIT_SECONDS
+
+if TYPE_CHECKING:
+    from .app import Celery
+    from .app.task import Task
+
+WARM_SECONDS = 86_400.0  # Celery's worker lets tasks end, however long they take
+
+
+class CeleryScheduler(Scheduler):
+    """`app.scheduler`. It may have native tasks too, declared with `@app.scheduler.task()`."""
+
+    def __init__(self, celery: Celery) -> None:
+        self.celery = celery
+        self.lifecycle = Lifecycle(celery)
+        self.home = ""  # the module in which pool processes find the application
+        self.is_equipped = False
+        self.celery_tasks: set[str] = set()  # the names of the tasks that are not native
+        # A pytest fixture uses the application while the base class is still being initialised.
+        vars(celery)["scheduler"] = self
+        super().__init__()
+
+    def _load_tasks(self) -> None:
+        self.celery.finalize()
+        for name, task in [*self.celery.tasks.items()]:
+            if name not in self.celery_tasks:
+                self.home = self.home or place_of(self.celery)[0]
+                _add(self, task, self.home)
+                self.celery_tasks.add(name)
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        app = self.celery
+        equip(app, "")
+        self.lifecycle.initialise(flags)
+        self._load_tasks()  # receivers may have added tasks, or changed settings
+        for name in self.celery_tasks:
+            self.tasks[name].options.update(_options_of(app.tasks[name]))
+            self.tasks[name].fallback_timeout = self.tasks[name].options["timeout"]
+        self.worker_defaults = defaults_of(app)
+        _report_revocations(self, flags.queues)
+        app.close()  # a forked process must not inherit a connection to the nodes
+        return True
+
+
+def equip(app: Celery, module: str) -> Scheduler:
+    """The application's Scheduler with everything in it. `module`: where processes find it."""
+    scheduler = app.scheduler
+    if not isinstance(scheduler, CeleryScheduler):
+        raise ImproperlyConfigured(
+            "app.scheduler was replaced, so a worker cannot add the Celery tasks to it. To choose "
+            "a cluster, call app.scheduler.use_nodes(...) or set QUORATE_NODES"
+        )
+    if scheduler.is_equipped:
+        return scheduler
+    scheduler.home = scheduler.home or module
+    app.finalize()
+    run_django_checks()
+    scheduler._load_tasks()
+    if app.conf.task_always_eager:
+        raise ImproperlyConfigured(
+            "task_always_eager: tasks run where they are called, so there is nothing for a worker"
+        )
+    scheduler.schedules += beat.specs_of(app)
+    scheduler.worker_defaults = defaults_of(app)
+    scheduler.queues |= {*queues_of(app)}
+    scheduler.lifecycle.install()
+    scheduler.is_equipped = True
+    _add_revoked_task(scheduler)
+    _report_revocations(scheduler, None)
+    return scheduler
+
+
+def place_of(app: Celery) -> tuple[str, str]:
+    """The module that has the application, and its name there; empty if none does."""
+    for name, module in [*sys.modules.items()]:
+        for each, value in [*getattr(module, "__dict__", {}).items()]:
+            if value is app:
+                return name, each
+    return "", ""
+
+
+def _add(scheduler: Scheduler, task: Task, module: str) -> None:
+    def run(message: Message) -> Any:
+        if message.is_periodic and (context := current()).attempt == 1:
+            task_id = ids.task_id_of(message, context.job_id)
+            beat.announce_run(task.name, message, task_id, context.queue)
+        return work(task, message)
+
+    run.__module__, run.__doc__, run.__qualname__ = module, task.__doc__, task.name
+    is_late = task.is_acked_late
+    made = scheduler.task(
+        task.name,
+        **_options_of(task),
+        max_retries=LOSSES_MAX if is_late else 0,
+        non_retryable=BaseException,  # a task says itself when it runs again
+    )(run)
+    made.repeats = {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_late else set()
+    made.fallback_timeout = made.options["timeout"]
+    if task.throws:
+        logging.getLogger(f"quorate.task.{task.name}").addFilter(_Expected(task.throws))
+
+
+def _options_of(task: Task) -> dict[str, Any]:
+    """The defaults for jobs that are not sent through Celery's API, such as those from HTTP."""
+    app = task.app
+    try:
+        route = route_of(app, task.name, (), {}, {})
+    except (LookupError, TypeError, ValueError):  # a router function that needs the arguments
+        route = {}
+    priorities = (task.priority, route.get("priority"), app.conf.task_default_priority)
+    options = {
+        "queue": queue_name(task.queue or route.get("queue")) or app.conf.task_default_queue,
+        "priority": priority_of(app, next((each for each in priorities if each is not None), None)),
+        "timeout": task.time_limit or app.conf.task_time_limit or NO_LIMIT_SECONDS,
+    }
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _add_revoked_task(scheduler: CeleryScheduler) -> None:
+    def run(job: EndedJob) -> None:
+        revocations.announce(scheduler.celery, job)
+
+    run.__module__, run.__doc__ = scheduler.home, "Sends Celery's signal task_revoked."
+    scheduler.task(revocations.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
+
+
+def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
+    """The follow-up job goes to the task's own queue if this worker serves that queue, in any
+    tenant. The cluster adds the prefix of the tenant whose job has ended."""
+    if not signals.task_revoked.receivers:
+        return
+    for name in scheduler.celery_tasks - INTERNAL:
+        options = scheduler.tasks[name].options
+        queue = options["queue"]
+        if served and not any(queue in (each, each.partition(".")[2]) for each in served):
+            queue = served[0]
+        options["on_failure"] = job_request(revocations.NAME, {}, {"queue": queue})
+
+
+class _Expected(logging.Filter):
+    """What a task `throws` is no error in the log of its worker, only in its result."""
+
+    def __init__(self, kinds: Any) -> None:
+        super().__init__()
+        self._kinds = tuple(kinds) if isinstance(kinds, (list, tuple)) else (kinds,)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.exc_info and isinstance(record.exc_info[1], self._kinds):
+            record.levelno, record.levelname = logging.INFO, "INFO"
+            record.exc_info = record.exc_text = None
+        return True
+
+
+def defaults_of(app: Celery) -> WorkerDefaults:
+    """What a worker takes where its flags say nothing: as with Celery one process for each core,
+    and all the time that running tasks need."""
+    conf, pool = app.conf, app.conf.worker_pool
+    count = concurrency_of(app)
+    has_processes = pool in (None, "prefork", "processes")
+    return WorkerDefaults(
+        slots=None if has_processes else count,
+        processes=count if has_processes else None,
+        process_jobs_max=conf.worker_max_tasks_per_child or 0,
+        process_memory_max=(conf.worker_max_memory_per_child or 0) * 1024 or None,
+        grace_seconds=WARM_SECONDS,
+    )
+
+
+def queues_of(app: Celery) -> list[str]:
+    """Those that Celery's worker serves without -Q."""
+    named = app.conf.task_queues
+    if not named:
+        return [app.conf.task_default_queue]
+    return [str(getattr(each, "name", each)) for each in named]

@@ -1,0 +1,219 @@
+"""Jobs in Django's admin: a list with filters, a page for each, and the actions cancel and retry.
+
+They are read from the cluster, page by page. What is shown of them is escaped by the templates."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, get_args
+from urllib.parse import urlencode
+
+from django import VERSION
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path, reverse
+
+from ...clients.client import Client
+from ...clients.views import ItemResult, JobView, Page
+from ...errors import AccessDenied, NotFound, QuorateError
+from ...wire.jobs import Status
+from .calls import loaded
+from .clients import clusters
+from .models import Job
+
+PAGE_JOBS = 50
+FILTERS = ("status", "queue", "name")
+ACTIONS: dict[str, tuple[str, Callable[[Client, list[str]], Any]]] = {
+    "cancel": ("cancelled", lambda client, ids: client.jobs.cancel_many(ids)),
+    "retry": ("started again", lambda client, ids: client.jobs.retry_many(ids)),
+}
+TOLD_MAX = 5  # refusals
+
+
+class JobAdmin(admin.ModelAdmin):
+    """No part of `ModelAdmin` that would ask the database for a job."""
+
+    def has_add_permission(self, request: HttpRequest, *_: Any) -> bool:
+        return False
+
+    def has_delete_permission(self, request: HttpRequest, *_: Any) -> bool:
+        return False
+
+    def get_urls(self) -> list[Any]:
+        """Those by which the admin's index, its log and its users find a model."""
+
+        admitted = self.admin_site.admin_view
+        return [
+            path("", admitted(self.changelist_view), name="quorate_job_changelist"),
+            path("<str:job_id>/change/", admitted(self.job_view), name="quorate_job_change"),
+        ]
+
+    # -- the list --------------------------------------------------------------------------------
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: Mapping[str, Any] | None = None
+    ) -> HttpResponse:
+        """`cursor` in the address leads to the next page."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        if request.method == "POST":
+            self._act(request, request.POST.getlist("job"))
+            return HttpResponseRedirect(request.get_full_path())
+        wanted = {name: request.GET.get(name) or None for name in FILTERS}
+        found: Page[JobView] = Page([], None)
+        queues: Sequence[str] = ()
+        try:
+            found, queues = self._ask(request, partial(_page, wanted, request.GET.get("cursor")))
+        except (QuorateError, ValueError) as error:
+            self._tell(request, error)
+        names = {*loaded(), *(job.name for job in found.items)}
+        choices = {
+            "status": get_args(Status),
+            "queue": sorted({*queues, *filter(None, [wanted["queue"]])}),
+            "name": sorted({*names, *filter(None, [wanted["name"]])}),
+        }
+        filters = [("task" if n == "name" else n, _links(request, n, choices[n])) for n in FILTERS]
+        if len(clusters()) > 1:
+            filters.append(("backend", _links(request, "backend", list(clusters()), is_any=False)))
+        context = {
+            "title": "Jobs",
+            "jobs": found.items,
+            "filters": filters,
+            "next": found.next_cursor and _query(request, cursor=found.next_cursor),
+            "is_first": "cursor" not in request.GET,
+            "first": _query(request, cursor=None),
+            "is_inside": VERSION >= (6, 0),  # where the admin's style wants the filters
+        }
+        return self._answer(request, "list", context, extra_context)
+
+    # -- one job ---------------------------------------------------------------------------------
+
+    def job_view(self, request: HttpRequest, job_id: str) -> HttpResponse:
+        """A job with its arguments, error, log and attempts."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        if request.method == "POST":
+            self._act(request, [job_id])
+            return HttpResponseRedirect(request.get_full_path())
+        try:
+            details = self._ask(request, partial(_details, job_id))
+        except (QuorateError, ValueError) as error:
+            self._tell(request, error)
+            if isinstance(error, NotFound):
+                return HttpResponseRedirect(
+                    reverse(f"{self.admin_site.name}:quorate_job_changelist")
+                )
+            details = {}
+        return self._answer(request, "job", {"title": f"Job {job_id}", **details})
+
+    # -- what both need --------------------------------------------------------------------------
+
+    def _ask(self, request: HttpRequest, ask: Callable[[Client], Any]) -> Any:
+        known = clusters()
+        scheduler = known.get(request.GET.get("backend", "")) or next(iter(known.values()))
+        client, thread = scheduler.sync_parts()
+        return thread.call(ask(client))
+
+    def _tell(self, request: HttpRequest, error: Exception) -> None:
+        messages.error(request, f"Quorate: {error}")
+
+    def _act(self, request: HttpRequest, ids: list[str]) -> None:
+        """Cancels jobs, or runs them again, and says what became of that."""
+        if not self.has_change_permission(request):
+            raise PermissionDenied
+        action = request.POST.get("action", "")
+        if action not in ACTIONS or not ids:
+            messages.warning(request, "Choose jobs, and what is to be done with them.")
+            return
+        done, act = ACTIONS[action]
+        try:
+            results: Sequence[ItemResult] = self._ask(request, lambda client: act(client, ids))
+        except (QuorateError, ValueError) as error:
+            self._tell(request, error)
+            return
+        changed = [each for each in results if each.ok]
+        for each in changed:
+            self.log_change(request, Job(id=each.id), done.capitalize())
+        if changed:
+            messages.success(request, f"{len(changed)} {done}.")
+        refused = [each for each in results if not each.ok]
+        for each in refused[:TOLD_MAX]:
+            messages.warning(request, f"Job {each.id}: {each.detail or each.code}")
+        if len(refused) > TOLD_MAX:
+            messages.warning(request, f"{len(refused) - TOLD_MAX} more were refused.")
+
+    def _answer(
+        self, request: HttpRequest, name: str, *contexts: Mapping[str, Any] | None
+    ) -> HttpResponse:
+        context = {
+            **self.admin_site.each_context(request),
+            "opts": self.opts,
+            "may_change": self.has_change_permission(request),
+            "backend": _query(request, **dict.fromkeys((*FILTERS, "cursor"))),
+        }
+        for each in contexts:
+            context |= each or {}
+        request.current_app = self.admin_site.name
+        return TemplateResponse(request, f"admin/quorate/job/{name}.html", context)
+
+
+async def _page(
+    wanted: Mapping[str, str | None], cursor: str | None, client: Client
+) -> tuple[Page[JobView], list[str]]:
+    found = await client.jobs.list(
+        status=wanted["status"],
+        queue=wanted["queue"],
+        name=wanted["name"],
+        cursor=cursor,
+        limit=PAGE_JOBS,
+    )
+    return found, [queue.name for queue in await client.queues.list()]
+
+
+async def _details(job_id: str, client: Client) -> dict[str, Any]:
+    job = await client.jobs.get(job_id)
+    found = {
+        "job": job,
+        "payload": _text(job.payload),
+        "output": _text(job.output),
+        "may_act": not job.finished or job.status == "failed",
+        "timeline": await client.jobs.timeline(job_id),
+        "why": "" if job.finished else (await client.jobs.why(job_id)).explanation,
+    }
+    try:
+        return {**found, "logs": await client.jobs.logs(job_id)}
+    except AccessDenied:  # the key sees jobs, but not what is in them
+        return found
+
+
+def _text(value: Any) -> str:
+    return "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
+
+
+def _query(request: HttpRequest, **changes: str | None) -> str:
+    """The address of this page with other parameters; None leaves one out."""
+    kept = {**request.GET.dict(), **changes}
+    return "?" + urlencode({name: value for name, value in kept.items() if value})
+
+
+def _links(
+    request: HttpRequest, name: str, values: Sequence[str], *, is_any: bool = True
+) -> list[dict[str, Any]]:
+    """As the admin's template of a filter wants them."""
+    chosen = request.GET.get(name) or ("" if is_any else values[0])
+    shown = [*([("", "All")] if is_any else []), *((value, value) for value in values)]
+    return [
+        {
+            "selected": value == chosen,
+            "query_string": _query(request, **{name: value, "cursor": None}),
+            "display": text,
+        }
+        for value, text in shown
+    ]
+
+
+admin.site.register(Job, JobAdmin)

@@ -1,0 +1,157 @@
+"""The backend of Django's tasks: what is enqueued becomes a job of a Quorate cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.core import checks
+from django.utils import timezone
+
+from ...application.annotations import header_of
+from ...application.keyed import computed, is_computed
+from ...clients.views import JobView
+from ...errors import NotFound, QuorateError, Unavailable
+from .calls import Call, find_task, job_priority, name_in, new_id
+from .clients import scheduler_for
+from .commits import after_commit, open_transactions
+from .options import FOR_WORKERS, options_of, read_options
+from .outbox import written_result
+from .results import result, result_of
+from .tasks_api import BaseTaskBackend, InvalidTaskBackend, TaskResultDoesNotExist, signal
+
+JOB_ID_DIGITS_MAX = 18
+
+
+class TaskBackend(BaseTaskBackend):
+    """`OPTIONS` are those of `Options` and all that is said of jobs, as `max_retries`."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        try:
+            self.settings = read_options(self.options)
+        except (QuorateError, TypeError, ValueError) as error:
+            raise InvalidTaskBackend(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
+        self.scheduler = scheduler_for(self.settings)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Within a transaction the job is submitted when that has committed, or with it by the
+        outbox. Raises what a submission raises, such as quorate.Unavailable."""
+        self.validate_task(task)
+        now = timezone.now()
+        call = Call(
+            args=list(args),
+            kwargs=dict(kwargs),
+            # Nodes count in milliseconds, and no task starts before it was enqueued.
+            enqueued_at=now.replace(microsecond=now.microsecond // 1000 * 1000),
+            priority=task.priority,
+            run_after=task.run_after,
+            backend=self.alias,
+        )
+        enqueued = result(task, self.alias, "", call)
+        # As Django has written them: in JSON's types.
+        call.args, call.kwargs = enqueued.args, enqueued.kwargs
+        waits_for = open_transactions() if self.settings.enqueue_on_commit else []
+        if self.settings.outbox or waits_for:
+            call.id = new_id(task.module_path)
+            object.__setattr__(enqueued, "id", call.id)
+        submit = partial(self._submit, enqueued, call)
+        if waits_for and not self.settings.outbox:
+            after_commit(waits_for, submit)
+        else:
+            submit()
+        return enqueued
+
+    def _submit(self, enqueued: Any, call: Call) -> None:
+        task = enqueued.task
+        options = dict(self._options(task, call))
+        if call.id is not None:
+            options |= {"key": call.id, "key_ttl": self.settings.result_ttl}
+        if self.settings.outbox is not None:
+            options["outbox"] = self.settings.outbox
+        handle = self.scheduler.submit_sync(task.module_path, call, **options)
+        if call.id is None:
+            object.__setattr__(enqueued, "id", handle.id)
+        signal("task_enqueued").send(type(self), task_result=enqueued)
+
+    def _options(self, task: Any, call: Call) -> Mapping[str, Any]:
+        said = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}
+        options = {**self.settings.job, **said}
+        if is_computed(options):
+            given = [None, *call.args] if task.takes_context else call.args
+            bound = header_of(task.func).bind(*given, **call.kwargs)
+            options = computed(options, bound.arguments, task.module_path)
+        options["queue"] = task.queue_name
+        if task.priority:  # else the cluster may know that it is urgent
+            options["priority"] = job_priority(task.priority)
+        # With a moment that is over the task runs at once, as with other backends.
+        if task.run_after is not None and (run_at := _aware(task.run_after)) > timezone.now():
+            options["run_at"] = run_at
+        return options
+
+    def get_result(self, result_id: str) -> Any:
+        """Raises TaskResultDoesNotExist."""
+        result_id, outbox = str(result_id), self.settings.outbox
+        try:
+            view = self._find(result_id)
+        except Unavailable:  # a job that still waits in the database is known all the same
+            written = outbox and written_result(outbox, result_id, self.alias)
+            if not written:
+                raise
+            return written
+        if view is None and outbox is not None:
+            if (written := written_result(outbox, result_id, self.alias)) is not None:
+                return written
+            view = self._find(result_id)  # it may have been handed on meanwhile
+        task = None if view is None else find_task(view.name)
+        if view is None or task is None:
+            raise TaskResultDoesNotExist(result_id)
+        client, thread = self.scheduler.sync_parts()
+        return thread.call(result_of(client, view, task, self.alias))
+
+    async def aget_result(self, result_id: str) -> Any:
+        """As `get_result`."""
+        asks_database = self.settings.outbox is not None
+        return await sync_to_async(self.get_result, thread_sensitive=asks_database)(result_id)
+
+    def _find(self, result_id: str) -> JobView | None:
+        """The job of a result, if the cluster has it."""
+        client, thread = self.scheduler.sync_parts()
+        if result_id.isdecimal() and len(result_id) <= JOB_ID_DIGITS_MAX:
+            with suppress(NotFound):
+                return thread.call(client.jobs.get(result_id))
+        elif name := name_in(result_id):
+            found = thread.call(client.jobs.list(name=name, key=result_id)).items
+            return next(iter(found), None)
+        return None
+
+    def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
+        """What only the whole project can tell."""
+        from django.apps import apps
+        from django.conf import settings
+
+        alias, where = self.settings.outbox, f"TASKS[{self.alias!r}]['OPTIONS']['outbox']"
+        if alias is None:
+            return []
+        if alias not in settings.DATABASES:
+            known = ", ".join(settings.DATABASES)
+            return [
+                checks.Error(f"{where}: no database {alias!r}", f"Use {known}.", id="quorate.E001")
+            ]
+        if not apps.is_installed("quorate.django"):
+            hint = "Add 'quorate.django' to INSTALLED_APPS, whose migration makes it."
+            return [checks.Error(f"{where} needs a table in {alias!r}.", hint, id="quorate.E002")]
+        return []
+
+
+def _aware(moment: datetime) -> datetime:
+    return timezone.make_aware(moment) if timezone.is_naive(moment) else moment

@@ -1,0 +1,48 @@
+"""The connections of task backends to their clusters: one for all threads of a process, though
+Django makes a backend for each of them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+
+from ...application.app import Scheduler
+from .options import Options
+
+_schedulers: dict[tuple[object, ...], Scheduler] = {}
+_lock = threading.Lock()
+
+
+def scheduler_for(options: Options) -> Scheduler:
+    """Reaches nothing before its first call."""
+    nodes = options.nodes
+    names = tuple(nodes) if isinstance(nodes, (list, tuple)) else nodes
+    asked = (names, options.key, options.retry_seconds, options.large_outputs)
+    with _lock:
+        found = _schedulers.get(asked)
+        if found is None:
+            found = _schedulers[asked] = Scheduler(
+                nodes,
+                key=options.key,
+                retry_seconds=options.retry_seconds,
+                large_outputs=options.large_outputs,
+            )
+        return found
+
+
+def clusters() -> dict[str, Scheduler]:
+    """By the backends of TASKS that lead there; without any, the one that QUORATE_NODES names."""
+    from .backend import TaskBackend
+    from .tasks_api import task_backends
+
+    found = {
+        each.alias: each.scheduler for each in task_backends.all() if isinstance(each, TaskBackend)
+    }
+    return found or {"": scheduler_for(Options())}
+
+
+def use_nodes(nodes: str | Sequence[str]) -> None:
+    """Whatever the settings say: a worker was told where its cluster is."""
+    with _lock:
+        for scheduler in _schedulers.values():
+            scheduler.use_nodes(nodes)

@@ -1,0 +1,21 @@
+"""What Django's admin and permissions need to know of jobs, which stand in no table."""
+
+from __future__ import annotations
+
+from django.db import models
+
+
+class Job(models.Model):
+    """A job of the cluster."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta:
+        app_label = "quorate"  # Django cannot derive it: the app's name is an alias.
+        managed = False
+        default_permissions = ("view", "change")
+        verbose_name = "job"
+        verbose_name_plural = "jobs"
+
+    def __str__(self) -> str:
+        return f"job {self.id}"

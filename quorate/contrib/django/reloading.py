@@ -1,0 +1,54 @@
+"""Runs a management command in a child, and anew with each change of the project's code."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from ...cli.children import end_all
+from ...cli.processes.reload import Sources
+
+LOOK_SECONDS = 0.5
+STOP_SECONDS = 15.0  # before a reload
+END_SECONDS = 90_000.0  # after a signal: longer than any default grace period of the worker
+
+
+def run_reloaded(folder: Path) -> int:
+    """This very command with --no-reload, until a signal ends both."""
+    return asyncio.run(_run([sys.executable, *sys.orig_argv[1:], "--no-reload"], folder))
+
+
+async def _run(command: list[str], folder: Path) -> int:
+    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, stop.set)
+    sources = Sources(folder)
+    while True:
+        child = await asyncio.create_subprocess_exec(*command)
+        changed = await _changed(sources, stop, child)
+        await end_all([child], END_SECONDS if changed is None else STOP_SECONDS)
+        if changed is None:
+            return 0
+        print(f"{changed} has changed: the worker starts anew", file=sys.stderr, flush=True)
+
+
+async def _changed(
+    sources: Sources, stop: asyncio.Event, child: asyncio.subprocess.Process
+) -> str | None:
+    """The next file that does; None if it is to end."""
+    has_ended = False
+    while not stop.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_SECONDS):
+                await stop.wait()
+            return None
+        if changed := await asyncio.to_thread(sources.changed):
+            return changed
+        if child.returncode is not None and not has_ended:
+            has_ended = True
+            told = f"the worker has ended with exit code {child.returncode}"
+            print(f"{told}: it waits for the next change", file=sys.stderr, flush=True)
+    return None

@@ -1,0 +1,116 @@
+"""A job as Django's result of a task."""
+
+from __future__ import annotations
+
+import builtins
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from ...clients.client import Client
+from ...clients.views import JobView, TimelineEvent
+from ...errors import AccessDenied
+from .calls import Call, as_called
+from .tasks_api import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
+
+STATUSES = {
+    "pending": TaskResultStatus.READY,
+    "running": TaskResultStatus.RUNNING,
+    "completed": TaskResultStatus.SUCCESSFUL,
+}  # all others have failed
+ENDS = frozenset({"failed", "lost", "cancelled", "skipped", "timeout"})
+TRACEBACK = re.compile(
+    r"^(?:  \+ Exception Group )?Traceback \(most recent call last\):$", re.MULTILINE
+)
+LED_TO = ("direct cause of the following exception:", "another exception occurred:")
+
+
+def result(task: Any, backend: str, result_id: str, call: Call, **known: Any) -> Any:
+    """TypeError for arguments that JSON has no form for."""
+    fields: dict[str, Any] = {
+        "status": TaskResultStatus.READY,
+        "enqueued_at": call.enqueued_at,
+        "started_at": None,
+        "last_attempted_at": None,
+        "finished_at": None,
+        "errors": [],
+        "worker_ids": [],
+        **known,
+    }
+    return TaskResult(
+        task=task, id=result_id, args=call.args, kwargs=call.kwargs, backend=backend, **fields
+    )
+
+
+async def result_of(client: Client, view: JobView, task: Any, backend: str) -> Any:
+    """Raises TaskResultDoesNotExist for what this backend has not enqueued, and AccessDenied where
+    the key does not see with what a job was called."""
+    if view.payload is None:
+        await client.transport.require_shown(view.id)
+    try:
+        # A schedule may have submitted it without arguments.
+        call = msgspec.convert({} if view.payload is None else view.payload, Call, strict=False)
+    except msgspec.ValidationError:
+        raise TaskResultDoesNotExist(f"{view.id} was not submitted by Django") from None
+    if call.backend != backend:
+        raise TaskResultDoesNotExist(f"{view.id} is a result of the backend {call.backend!r}")
+    events: Sequence[TimelineEvent] = ()
+    if view.attempt > 1 or view.status not in STATUSES:
+        events = await client.jobs.timeline(view.id)
+    starts = [event for event in events if event.event == "started"]
+    found = result(
+        as_called(task, call, view.queue, backend),
+        backend,
+        call.id or view.id,
+        call,
+        status=STATUSES.get(view.status, TaskResultStatus.FAILED),
+        enqueued_at=call.enqueued_at or view.created_at,
+        started_at=starts[0].at if starts else view.started_at,
+        last_attempted_at=starts[-1].at if starts else view.started_at,
+        finished_at=view.finished_at,
+        errors=await _errors(client, view, events),
+        worker_ids=[event.worker_id or "" for event in starts]
+        or ([view.worker_id] if view.worker_id else []),
+    )
+    if view.status == "completed":
+        output = await client.large_outputs.load(view.output, is_needed=True)
+        object.__setattr__(found, "_return_value", output)
+    return found
+
+
+async def _errors(client: Client, view: JobView, events: Sequence[TimelineEvent]) -> list[Any]:
+    """One of each attempt that failed, or why there was none."""
+    ends = [each for each in events if each.event in ENDS]
+    if not ends:
+        return []
+    try:
+        logs = {entry.attempt: entry.text for entry in await client.jobs.logs(view.id)}
+    except AccessDenied:  # the key does not see them
+        logs = {}
+    return [_error(each.detail or each.event, logs.get(each.attempt or 0, "")) for each in ends]
+
+
+def _error(detail: str, log: str) -> Any:
+    """`detail` begins with the name of the exception's class, and the log ends with its traceback,
+    which has the path of that."""
+    name, _, message = detail.partition(": ")
+    path = f"builtins.{name}" if hasattr(builtins, name) else "quorate.errors.JobFailed"
+    found = re.findall(rf"^((?:\w+\.)*{re.escape(name)})(?::|$)", log, re.MULTILINE)
+    if found and "." in found[-1]:
+        path = found[-1]
+    elif name == "timeout":
+        path = "builtins.TimeoutError"
+    return TaskError(exception_class_path=path, traceback=_traceback(log) or f"{name}: {message}\n")
+
+
+def _traceback(log: str) -> str:
+    """The last one, with those of the exceptions that led to it."""
+    starts = [found.start() for found in TRACEBACK.finditer(log)]
+    if not starts:
+        return ""
+    first = starts.pop()
+    while starts and log[:first].rstrip().endswith(LED_TO):
+        first = starts.pop()
+    return log[first:].rstrip() + "\n"

@@ -1,0 +1,31 @@
+"""Takes away whatever a drill has put into a cluster: everything of its queue."""
+
+from __future__ import annotations
+
+import contextlib
+
+from ...clients.client import Client
+from ...errors import NotFound
+
+PAGE = 500
+# Enough for half a million dead letters: those of a large drill whose jobs expired. Bounded, for
+# something may go on submitting.
+ROUNDS_MAX = 1_000
+
+
+async def clean(client: Client, queue: str) -> list[str]:
+    """Cancels the jobs of `queue`, purges its dead letters, deletes the schedule of its name;
+    returns what is left all the same, one sentence each. What has ended stays in the history, as
+    long as history is kept."""
+    with contextlib.suppress(NotFound):
+        await client.schedules.delete(queue)
+    for _ in range(ROUNDS_MAX):
+        live = await client.jobs.cancel_many(queue=queue)
+        dead = [job.job_id for job in (await client.dlq.list(queue=queue, limit=PAGE)).items]
+        if dead:
+            await client.dlq.purge(dead)
+        if not live and not dead:
+            return []
+    left = dict((await client.stats())["queues"].get(queue, {}))
+    left["dead"] = len((await client.dlq.list(queue=queue, limit=PAGE)).items)
+    return [f"{count} jobs {name} in queue {queue}" for name, count in left.items() if count]

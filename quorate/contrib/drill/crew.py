@@ -1,0 +1,76 @@
+"""A drill's own workers: processes on this machine that serve its queue and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from ...cli.children import Child, stop_all
+from . import journal
+from .journal import JOURNAL_VARIABLE, Run
+from .step import DrillError
+
+SLOTS = 16
+REGISTER_SECONDS = 60.0
+LOOK_SECONDS = 0.05
+STOP_SECONDS = 10.0
+
+
+def environment(**more: str) -> Mapping[str, str]:
+    """Ours, without what was set for this command or for a node of this machine."""
+    kept = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
+    return {**kept, "PYTHONUNBUFFERED": "1", **more}
+
+
+class Crew:
+    """Workers of one queue. Files in `folder`."""
+
+    def __init__(self, folder: Path, nodes: Sequence[str], queue: str) -> None:
+        self._journal = folder / "journal"
+        self._folder = folder
+        self._nodes = nodes
+        self._queue = queue
+        self.workers: list[Child] = []
+
+    async def hire(self, count: int) -> None:
+        """Starts workers and waits until they serve. DrillError if one does not."""
+        began = [await self._start(len(self.workers) + 1) for _ in range(count)]
+        await asyncio.gather(*map(self._until_serving, began))
+
+    async def _start(self, number: int) -> Child:
+        name = f"{self._queue}-{number}"
+        argv = [sys.executable, "-m", "quorate", "worker", "quorate.contrib.drill.tasks:app"]
+        argv += ["--queues", self._queue, "--name", name]
+        argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
+        # Addresses may hold a password, and a list of processes shows arguments to all.
+        env = environment(
+            **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
+        )
+        worker = Child(name, argv, self._folder, env)
+        await worker.start()
+        self.workers.append(worker)  # at once: an abort may come before the next one has begun
+        return worker
+
+    async def _until_serving(self, worker: Child) -> None:
+        loop = asyncio.get_running_loop()
+        give_up_at = loop.time() + REGISTER_SECONDS
+        while " serves http" not in worker.log_text():
+            if not worker.is_running or loop.time() > give_up_at:
+                raise DrillError(f"a worker of the drill did not start: {worker.last_words()}")
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def runs(self) -> list[Run]:
+        """What the workers have done, in the order in which they began it."""
+        return journal.read(self._journal)
+
+    def running_on(self, worker: Child) -> set[str]:
+        """The jobs that a worker has begun and not ended."""
+        name = journal.worker_of(worker.pid)
+        return {run.job_id for run in self.runs() if run.worker == name and run.ended_s is None}
+
+    async def stop(self) -> None:
+        """Ends all of them, by force those that do not go."""
+        await stop_all(self.workers, STOP_SECONDS)

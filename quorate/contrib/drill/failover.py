@@ -1,0 +1,199 @@
+"""The leader goes: handed over on request, or killed by the operator's own tooling."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from ...clients.transport import Consistency
+from ...errors import QuorateError
+from . import criteria, jobs
+from .command import Command
+from .journal import Run
+from .load import Load, longest_gap
+from .scene import Scene
+from .script import Script
+from .step import DrillError, Step
+
+WATCH_SECONDS = 5.0  # of quiet before, and after
+BACK_SECONDS = 120.0  # for a killed node to be back and to lead again
+AGAIN_SECONDS = 10.0  # until it is started once more
+LOOK_SECONDS = 0.05
+
+
+class Failover(Script):
+    """What was acknowledged is there, what ran goes on, and the gap is short."""
+
+    name = "failover"
+    summary = "The leader hands over (or is killed) under 20 submissions a second."
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self.load = Load(self.client, scene.queue)
+        self.leader = ("", "")  # id and HTTP address, before
+        self.fault_at = 0.0
+        self.killing: Command | None = None
+
+    def steps(self) -> Sequence[Step]:
+        kill = self.scene.options.kill_command
+        fault = "kill the leader with the operator's command" if kill else "hand leadership over"
+        return (
+            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "submit jobs of every kind", self.fill),
+            Step("baseline", "note counts and random jobs", self.look),
+            Step("baseline", "light load, no fault", self.begin_load),
+            Step("fault", fault, self.kill if kill else self.hand_over),
+            Step("recovery", "wait for another leader and for submissions", self.wait),
+            Step("validation", "gaps, and what was acknowledged", self.check_load),
+            Step("validation", "compare jobs and counts", self.compare),
+            Step("validation", "let the running jobs end", self.let_end),
+            Step("validation", "run the test jobs", self.run_test_jobs),
+            Step("failback", "leadership back to where it was", self.fail_back),
+        )
+
+    async def leave(self) -> None:
+        await self.load.stop()
+
+    async def begin_load(self) -> str | None:
+        began = time.monotonic()
+        self.load.start()
+        await asyncio.sleep(WATCH_SECONDS)
+        acks = [ack.at for ack in self.load.acks]
+        gap = longest_gap(acks, began, time.monotonic())
+        return f"{len(acks)} accepted, longest gap {criteria.seconds_text(gap)}"
+
+    async def _note_leader(self) -> dict[str, Any]:
+        """At the last moment: one that has changed since would make the fault another one."""
+        view = await self.client.cluster(consistency="leader")
+        self.leader = (view["leader_id"], view["leader"])
+        self.scene.report.notes.append(f"The leader was {self.leader[0]}.")
+        return view
+
+    async def hand_over(self) -> str | None:
+        await self._note_leader()
+        self.fault_at = time.monotonic()
+        await self.client.transfer_leadership()
+        return None
+
+    async def kill(self) -> str | None:
+        view = await self._note_leader()
+        check_majority(view["members"], self.leader[0])
+        self.fault_at = time.monotonic()
+        self.killing = self._command("kill", self.scene.options.kill_command)
+        return await self.killing.done()
+
+    def _command(self, name: str, words: Sequence[str]) -> Command:
+        return Command([*words, *self.leader], self.scene.folder / f"{name}-command.log")
+
+    async def wait(self) -> str | None:
+        give_up_at = self.fault_at + self.rto_goal
+        while (now := await self._leader_now()) in ("", self.leader[0]):
+            if time.monotonic() > give_up_at:
+                raise DrillError(f"no other leader within {self.rto_goal:g} s")
+            await asyncio.sleep(LOOK_SECONDS)
+        found_at = time.monotonic()
+        async with asyncio.timeout(self.rto_goal):
+            await self.load.until_ack_after(found_at)
+        await asyncio.sleep(WATCH_SECONDS)
+        await self.load.stop()
+        return f"{now} leads"
+
+    async def _leader_now(self, consistency: Consistency | None = None) -> str:
+        try:
+            return str((await self.client.cluster(consistency=consistency))["leader_id"] or "")
+        except QuorateError:
+            return ""
+
+    async def check_load(self) -> str | None:
+        report, judge, goal = self.scene.report, self.scene.judge, self.rto_goal
+        acks = self.load.acks
+        gap = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
+        report.rto_seconds = gap
+        report.rto_of = "longest time without an accepted submission"
+        judge(criteria.within("RTO", gap, goal))
+        ids = [ack.job_id for ack in acks]
+        ended = await jobs.until_status(self.client, ids, ("completed",), goal)
+        starts = first_starts(self.scene.crew.runs(), ids)
+        last = max(starts) if len(starts) == len(ids) else time.monotonic()
+        gap = longest_gap(starts, self.fault_at, last)
+        judge(criteria.within("time without starts", gap, goal))
+        judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
+        known = await jobs.statuses(self.client, ids)
+        report.rpo_jobs = len(set(ids) - set(known))
+        judge(criteria.nothing_lost("RPO", ids, known))
+        judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, ended))
+        judge(criteria.ended_once("ends", await jobs.timelines(self.client, known)))
+        return None
+
+    async def fail_back(self) -> str | None:
+        if not self.fault_at:
+            return "it never left"
+        if self.killing is not None:
+            # An aborted one may do its work after all, so it comes to its end first.
+            with suppress(DrillError, OSError):  # the fault's step has told it
+                await self.killing.done()
+            self.killing.end()
+        leader, give_up_at = self.leader[0], 0.0
+        while True:
+            detail, problem = await self._start_again()
+            give_up_at = give_up_at or time.monotonic() + BACK_SECONDS
+            now, told = await self._bring_back(leader)
+            if now == leader and self.killing is not None:
+                await asyncio.sleep(WATCH_SECONDS)  # one that was told to end leads until it does
+                now = await self._leader_now("leader")
+            if now == leader or time.monotonic() > give_up_at:
+                break
+        self.scene.judge(criteria.holds("leader after failback", leader, now))
+        if problem is not None:
+            raise problem
+        return detail if now == leader else told
+
+    async def _start_again(self) -> tuple[str | None, Exception | None]:
+        """Once the kill was begun, whoever seems to lead; and more than once, for just after a kill
+        many a tool takes the node for running and does nothing. An error is for later: something
+        else may start the node."""
+        words = self.scene.options.start_command
+        if self.killing is None or not words:
+            return None, None
+        try:
+            return await self._command("start", words).done(), None
+        except (DrillError, OSError) as error:
+            return None, error
+
+    async def _bring_back(self, leader: str) -> tuple[str, str]:
+        """Who leads in the end, and what stood in the way."""
+        now, problem = "", f"{leader} did not come back"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(AGAIN_SECONDS):
+                # As the leader itself says: others name a dead one for a while.
+                while (now := await self._leader_now("leader")) != leader:
+                    try:
+                        await self.client.transfer_leadership(leader)
+                    except QuorateError as error:  # not up yet, or behind
+                        problem = str(error)
+                        await asyncio.sleep(1.0)
+        return now, problem
+
+
+def first_starts(runs: Iterable[Run], ids: Iterable[str]) -> list[float]:
+    """When each of these jobs began, however late; what runs once more says nothing of a gap."""
+    began: dict[str, float] = {}
+    wanted = set(ids)
+    for run in runs:
+        if run.job_id in wanted:
+            began.setdefault(run.job_id, run.begun_s)
+    return list(began.values())
+
+
+def check_majority(members: Sequence[Mapping[str, Any]], leader: str) -> None:
+    """DrillError if the cluster would stand still without its leader: that is no drill."""
+    voters = [member for member in members if member["standing"] == "voter"]
+    others = sum(member["connected"] for member in voters if member["id"] != leader)
+    if 2 * others <= len(voters):
+        raise DrillError(
+            f"only {others} of {len(voters)} voters are connected besides the leader: "
+            "the cluster would stand still without it"
+        )

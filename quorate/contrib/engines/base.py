@@ -1,0 +1,341 @@
+"""Runs a job on an external engine, where the work continues even if the Quorate worker dies.
+
+Each engine implements `Engine` for one job. `run` does the rest for all engines: it starts the work
+or adopts it, follows its log, and turns its end into the job's outcome. `quorate.attached`
+describes what the program receives and which messages it can send through its log.
+
+Invariants:
+
+* The name of the work is saved before the engine creates it, and the outcome is saved before the
+  work is removed.
+* The log position is saved as a checkpoint together with the lines up to there, so a later attempt
+  continues after the last line that was shown.
+* The result travels in the log. If the log cannot be read to its end, the job does not succeed.
+
+The job's output is the program's result. If the program reported none, the output has `exit_code`,
+`stdout` and `stderr`, as for the task `command`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from ...application.context import Context
+from ...errors import NonRetryable, RetryLater
+from .lives import Begun, Life, Outcome
+from .spoken import INPUT_BYTES_MAX, variables_of
+from .transcript import Transcript, place_of
+
+logger = logging.getLogger("quorate.worker")
+
+GRACE_SECONDS = 10.0
+GRACE_SECONDS_MAX = 20.0  # After 30 s, a worker considers a stopped job to be hanging.
+AWAY_SECONDS = 60.0  # How long an unavailable engine or an unreadable log is retried.
+AWAY_PAUSE_SECONDS = 30.0  # How long the job is then deferred.
+PAUSE_SECONDS = 1.0  # Between two retries.
+STEADY_SECONDS = 10.0  # A call that lasted this long had reached the engine.
+SERVER_ERROR_TRIES = 3  # For a status 500 that may be either temporary or permanent.
+REMOVING_MAX = 16  # Concurrent removals in the background.
+LEAVE_SECONDS = 1.0  # How long a stopping worker waits for those removals.
+ELSEWHERE_SECONDS = 600.0  # How long a job waits for a worker that can reach its engine.
+ELSEWHERE_PAUSE_SECONDS = 5.0
+T = TypeVar("T")
+
+
+class Line(NamedTuple):
+    """A line of the program's output.
+
+    `place` is the position after the line, in the engine's own format of at most 100 characters.
+    `is_restart` marks the notice that the engine has started the program again by itself."""
+
+    text: str
+    place: str
+    is_error: bool = False
+    is_restart: bool = False
+
+
+def restart_notice(place: str) -> Line:
+    """Separates two runs of a program. Only the later run decides the outcome."""
+    return Line("[quorate: the engine has started the program again]", place, is_restart=True)
+
+
+class Ended(NamedTuple):
+    """How the work ended.
+
+    `reason` is set if something other than the program ended it, such as the memory limit. `retry`
+    says whether another run could end differently. `log_error` is set if the end of the log could
+    not be read."""
+
+    exit_code: int = 0
+    reason: str = ""
+    retry: bool = True
+    log_error: str = ""
+
+
+class EngineAway(Exception):
+    """The engine is temporarily unavailable. Any method of an `Engine` may raise it."""
+
+
+class LogUnreadable(EngineAway):
+    """The work has ended, but the engine did not deliver the rest of its log. Raised by `lines`."""
+
+
+class EngineRefused(NonRetryable):
+    """The engine has rejected the work permanently. Raised by `start`."""
+
+    code = "engine_refused"
+
+
+class Engine(Protocol):
+    """Runs one job's work outside the worker, under a name by which later attempts find it."""
+
+    where: str = ""
+    """Identifies the host or cluster, because different workers may reach different engines."""
+
+    async def start(self, name: str, environment: Mapping[str, str]) -> bool:
+        """Returns False if the work already existed, in any state, and was adopted. A name has up
+        to 60 lower-case letters, digits and hyphens, and starts with a letter."""
+
+    def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+        """Yields the output after that position until the work has ended and its log is read."""
+
+    async def ended(self, name: str) -> Ended:
+        """Reports how the work ended. If somebody deleted the work, `reason` says so."""
+
+    async def stop(self, name: str, grace_seconds: float) -> None:
+        """Returns when the work has ended or no longer exists."""
+
+    async def remove(self, name: str) -> None:
+        """Deletes all that the engine keeps of the work, whether it runs, has ended or is gone."""
+
+
+class WorkFailed(Exception):
+    """The work has failed, and another run may succeed."""
+
+    retry_after_seconds: float | None = None
+
+
+class WorkRefused(NonRetryable):
+    """The work has failed, and another run would not help."""
+
+    code = "work_refused"
+
+
+async def run(
+    context: Context,
+    engine: Engine,
+    payload: Any,
+    *,
+    grace_seconds: float = GRACE_SECONDS,
+    needs_result: bool = False,
+) -> Any:
+    """Starts or adopts the work, follows it to its end, cleans up, and returns the job's output.
+
+    The program receives `payload`. After SIGTERM it has `grace_seconds` (at most 20) to exit.
+    `needs_result` is for programs that always report a result, so that its absence is a failure."""
+    life = await Life.of(context)
+    outcome = life.outcome
+    if outcome is None:
+        if life.begun is not None and life.begun.where != engine.where:
+            outcome = _missed(context, life.begun.where, engine.where)
+        else:
+            begun = await life.begin(engine.where)
+            transcript = Transcript(
+                context, life.number, begun.mark, life.logged, needs_result=needs_result
+            )
+            outcome = await _watch(context, engine, begun, transcript, payload, grace_seconds)
+        await life.end(outcome)
+    if life.begun is not None and life.begun.where == engine.where:
+        await _remove_ended(engine, life.begun.name)
+    return _given(outcome)
+
+
+def _missed(context: Context, there: str, here: str) -> Outcome:
+    """Defers a job whose work runs on an engine that this worker does not use."""
+    place, now = place_of(context), time.time()
+    place.missed_at = place.missed_at or now
+    if now - place.missed_at < ELSEWHERE_SECONDS:
+        context.checkpoint(msgspec.to_builtins(place))
+        told = f"The job runs on {there}, but this worker uses {here}. Waiting for another worker."
+        raise RetryLater(ELSEWHERE_PAUSE_SECONDS, told)
+    return Outcome(
+        error=f"The job was running on {there}, and no worker for that engine took it over within "
+        f"{ELSEWHERE_SECONDS:g} s. Start a worker there."
+    )
+
+
+async def _watch(
+    context: Context,
+    engine: Engine,
+    begun: Begun,
+    transcript: Transcript,
+    payload: Any,
+    grace_seconds: float,
+) -> Outcome:
+    environment = await _environment(context, begun.mark, payload, transcript.own)
+    starting = asyncio.ensure_future(patiently(partial(engine.start, begun.name, environment)))
+    try:
+        await asyncio.wait((starting,))  # `shield` logs errors that come after a cancellation
+        if starting.result():
+            transcript.begin_anew()
+        ended = await patiently(_Follower(engine, begun.name, transcript).follow)
+        return transcript.outcome(
+            ended.exit_code, ended.reason, retry=ended.retry, log_error=ended.log_error
+        )
+    except asyncio.CancelledError:
+        if context.stop_reason in ("cancelled", "timeout"):  # Otherwise another attempt adopts it.
+            grace_seconds = min(grace_seconds, GRACE_SECONDS_MAX)
+            await _to_its_end(_end(engine, begun.name, starting, grace_seconds))
+        raise
+    finally:
+        starting.cancel()
+        transcript.close()
+
+
+class _Follower:
+    """Copies the log into the transcript. `follow` is called again after each EngineAway."""
+
+    def __init__(self, engine: Engine, name: str, transcript: Transcript) -> None:
+        self._engine = engine
+        self._name = name
+        self._transcript = transcript
+        self._give_up_at: float | None = None  # Set while the log is unreadable.
+
+    async def follow(self) -> Ended:
+        engine, transcript = self._engine, self._transcript
+        while True:
+            try:
+                async for line in engine.lines(self._name, transcript.place):
+                    self._give_up_at = None
+                    transcript.take(
+                        line.text, line.place, is_error=line.is_error, is_restart=line.is_restart
+                    )
+            except LogUnreadable as error:
+                ended = await engine.ended(self._name)
+                # With a `reason`, nothing in the log could change the outcome.
+                if ended.reason or transcript.is_closed or self._has_waited_enough(error):
+                    return ended._replace(log_error=str(error))
+                await asyncio.sleep(PAUSE_SECONDS)
+            else:
+                return await engine.ended(self._name)
+
+    def _has_waited_enough(self, error: LogUnreadable) -> bool:
+        now = asyncio.get_running_loop().time()
+        if self._give_up_at is None:
+            self._give_up_at = now + AWAY_SECONDS
+            logger.warning("Cannot read the log of %s, retrying: %s", self._name, error)
+        return now > self._give_up_at
+
+
+async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+    """Retries `call` while the engine is unavailable, and defers the job if that lasts.
+
+    Deferring uses no retry. The work continues, and another worker may reach the engine."""
+    loop = asyncio.get_running_loop()
+    away_since = 0.0
+    while True:
+        began = loop.time()
+        try:
+            return await call()
+        except EngineAway as error:
+            now = loop.time()
+            if not away_since or now - began > STEADY_SECONDS:
+                away_since = now
+                logger.warning("The engine of a job is unavailable, retrying: %s", error)
+            if now - away_since > AWAY_SECONDS:
+                raise RetryLater(AWAY_PAUSE_SECONDS, str(error)) from None
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+async def _to_its_end(work: Coroutine[Any, Any, None]) -> None:
+    """Completes `work`, even if the job is cancelled again meanwhile."""
+    task = asyncio.get_running_loop().create_task(work)
+    while not task.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait((task,))
+
+
+async def _end(
+    engine: Engine, name: str, starting: asyncio.Future[bool], grace_seconds: float
+) -> None:
+    """Stops and removes the work. A pending start has to finish first, or it would outlive this."""
+    await asyncio.wait((starting,), timeout=GRACE_SECONDS_MAX)
+    with suppress(EngineAway):
+        await engine.stop(name, grace_seconds)
+    await _remove(engine, name)
+
+
+async def _remove(engine: Engine, name: str) -> None:
+    """If this fails, the periodic search for leftovers removes the work."""
+    try:
+        await engine.remove(name)
+    except EngineAway as error:
+        logger.info("Could not remove %s; a worker will remove it later: %s", name, error)
+
+
+_removing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references.
+
+
+async def _remove_ended(engine: Engine, name: str) -> None:
+    """Removes in the background. The job waits only if too many removals are pending."""
+    task = asyncio.get_running_loop().create_task(_remove(engine, name))
+    _removing.add(task)
+    task.add_done_callback(_removing.discard)
+    if len(_removing) > REMOVING_MAX:
+        await asyncio.wait((task,))
+
+
+async def wait_removed() -> None:
+    """Lets a stopping worker finish its removals. Another worker removes what remains."""
+    loop = asyncio.get_running_loop()
+    if ours := [task for task in _removing if task.get_loop() is loop]:
+        await asyncio.wait(ours, timeout=LEAVE_SECONDS)
+
+
+async def _environment(
+    context: Context, mark: str, payload: Any, checkpoint: Any
+) -> dict[str, str]:
+    metadata = await context.step_store().metadata()
+    environment = {
+        "QUORATE_JOB_ID": context.job_id,
+        "QUORATE_ATTEMPT": str(context.attempt),
+        "QUORATE_FAILURES": str(context.failures),
+        "QUORATE_MAX_RETRIES": str(context.max_retries),
+        "QUORATE_TASK": context.name,
+        "QUORATE_QUEUE": context.queue,
+        "QUORATE_MARK": mark,
+        **variables_of("QUORATE_METADATA", metadata),
+        **variables_of("QUORATE_PAYLOAD", payload),
+        **variables_of("QUORATE_CHECKPOINT", checkpoint),
+    }
+    if context.traceparent:
+        environment["TRACEPARENT"] = context.traceparent
+    if (size := sum(map(len, environment.values()))) > INPUT_BYTES_MAX:
+        raise NonRetryable(
+            f"The payload, metadata and checkpoint take {size} bytes, but a program on an engine "
+            f"can receive at most {INPUT_BYTES_MAX}. Store the data where the program can read it, "
+            "and submit its address."
+        )
+    return environment
+
+
+def _given(outcome: Outcome) -> Any:
+    if not outcome.error:
+        return outcome.output
+    if outcome.postpones:
+        raise RetryLater(float(outcome.retry), outcome.error)
+    kind: type[Exception] = WorkFailed if outcome.retry else WorkRefused
+    if outcome.error_type.isidentifier():  # Show the program's own exception type.
+        kind = type(outcome.error_type, (kind,), {})
+    error = kind(outcome.error)
+    if outcome.retry is not True and outcome.retry is not False:
+        error.retry_after_seconds = outcome.retry  # type: ignore[attr-defined]
+    raise error

@@ -1,0 +1,250 @@
+"""Runs a job in a Docker or Podman container."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import msgspec
+from aiohttp import ClientResponse
+
+from ....executors.engine_settings import ContainerRules
+from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
+from ..http_api import Reply, reply_of, retrying_server_errors
+from .api import ANSWER_SECONDS, EngineApi
+from .logins import LoginError, login_headers
+from .logs import LogReader
+from .spec import ContainerPayload, creation_of, tagged
+
+logger = logging.getLogger("quorate.worker")
+
+KILLED = 137  # 128 + SIGKILL
+REMOVE_SECONDS = 120.0  # Slow where each container is a copy of its image, as with Podman's `vfs`.
+LOG_SECONDS = 120.0  # For one request of a finished log. The next request continues from there.
+TAIL_SECONDS = 0.2  # The pause before a log that ended early is requested again.
+INITS = ("container-init", "docker-init")  # The init programs of Podman and Docker.
+NOT_STARTED = ("created", "configured", "initialized")
+NOT_ENDED = ("stopping", "paused")  # Podman reports these with Running: false and ExitCode: 0.
+# Parts of the messages by which engines and registries report permanent errors.
+WRONG = ("executable file not found", "no such file", "permission denied", "not a directory")
+UNKNOWN = ("manifest unknown", "name unknown", "denied", "unauthorized", "invalid reference")
+
+
+class ContainerEngine:
+    """The `Engine` for one attempt of a job."""
+
+    def __init__(
+        self,
+        api: EngineApi,
+        where: str,
+        asked: ContainerPayload,
+        rules: ContainerRules,
+        tell: Callable[[str], None],
+    ) -> None:
+        """`tell` shows a progress message for slow operations."""
+        self.where = where
+        self._tell = tell
+        self._api = api
+        self._asked = asked
+        self._rules = rules
+        self._reader: LogReader | None = None
+
+    # -- begin -----------------------------------------------------------------------------------
+
+    async def start(self, name: str, environment: Mapping[str, str]) -> bool:
+        """Also starts a container that a worker created just before it died."""
+        state = await self._state(name)
+        is_new, may_have_init = state is None, state is not None or self._api.has_init
+        if state is None:
+            body = creation_of(self._asked, self._rules, environment)
+            # As process 1, a program without a signal handler would ignore SIGTERM.
+            body["HostConfig"]["Init"] = self._api.has_init
+            await self._create(name, body)
+        elif state.get("Status") not in NOT_STARTED:
+            return False
+        reply = await self._post(f"/containers/{name}/start")
+        if not reply.is_ok:
+            await self.remove(name)
+            if may_have_init and self._lacks_init(reply):
+                return await self.start(name, environment)
+            raise _refusal(f"The container could not be started: {_brief(reply)}", reply)
+        return is_new
+
+    async def _create(self, name: str, body: dict[str, Any]) -> None:
+        if self._asked.pull == "always":
+            await self._pull()
+        reply = await self._try_create(name, body)
+        if reply.status == 404 and self._asked.pull == "missing":
+            await self._pull()
+            reply = await self._try_create(name, body)
+        if reply.status == 404:
+            raise EngineRefused(
+                f"The engine does not have the image {self._asked.image}. Pull or build it there."
+            )
+        if not reply.is_ok:
+            if await self._state(name) is not None:  # An earlier request has created it.
+                raise EngineAway(f"The engine is already creating {name}.")
+            raise _refusal(f"The container could not be created: {_brief(reply)}", reply)
+
+    async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
+        request = partial(self._api.call, "POST", path, body, seconds=None, query=query)
+        return await retrying_server_errors(
+            request, lambda reply: _says(reply.message, (*WRONG, *INITS))
+        )
+
+    async def _try_create(self, name: str, body: dict[str, Any]) -> Reply:
+        reply = await self._post("/containers/create", body, name=name)
+        if not reply.is_ok and body["HostConfig"]["Init"] and self._lacks_init(reply):
+            body["HostConfig"]["Init"] = False
+            return await self._try_create(name, body)
+        return reply
+
+    def _lacks_init(self, reply: Reply) -> bool:
+        """Whether the error is a missing init program. Several jobs may see it concurrently."""
+        if not any(each in reply.message for each in INITS):
+            return False
+        if self._api.has_init:
+            logger.info("The engine has no init program, so containers may ignore SIGTERM.")
+        self._api.has_init = False
+        return True
+
+    async def _pull(self) -> None:
+        """If the login cannot be read, the pull is anonymous, because the image may be public."""
+        self._tell(f"Pulling the image {self._asked.image}")
+        name, tag = tagged(self._asked.image)
+        headers, note = {}, ""
+        try:
+            headers = await asyncio.to_thread(login_headers, name)
+        except LoginError as failure:
+            note = f" (The pull was anonymous. {failure})"
+            logger.warning("Pulling %s without credentials. %s", name, failure)
+        async with self._api.open(
+            "POST", "/images/create", headers=headers, query={"fromImage": name, "tag": tag}
+        ) as answer:
+            error = await _pull_error(answer)
+        if error:
+            kind = EngineRefused if _says(error, UNKNOWN) and not note else WorkFailed
+            raise kind(f"The image {self._asked.image} could not be pulled: {error}{note}")
+
+    # -- follow ----------------------------------------------------------------------------------
+
+    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+        """A followed log can end early, so the log is read once more after the container ends."""
+        reader = self._reader = self._reader or LogReader(after)
+        while _is_running(state := await self._state(name)):
+            async for line in self._read(name, reader, follow=True):
+                yield line
+            if _is_running(await self._state(name)):
+                await asyncio.sleep(TAIL_SECONDS)
+        if state is not None:
+            try:
+                async for line in self._read(name, reader, follow=False):
+                    yield line
+            except EngineAway as error:
+                raise LogUnreadable(str(error)) from error
+        for line in reader.rest():
+            yield line
+
+    async def _read(self, name: str, reader: LogReader, *, follow: bool) -> AsyncIterator[Line]:
+        query = {"follow": int(follow), "stdout": 1, "stderr": 1, "timestamps": 1}
+        if since := reader.since:
+            query["since"] = since
+        path, seconds = f"/containers/{name}/logs", None if follow else LOG_SECONDS
+        async with self._api.open("GET", path, query=query, seconds=seconds) as answer:
+            if answer.status != 200:
+                why = _brief(await reply_of(answer))
+                raise EngineAway(f"The engine answered {answer.status} for the log: {why}")
+            async for line in reader.lines(answer.content):
+                yield line
+
+    async def ended(self, name: str) -> Ended:
+        state = await self._state(name)
+        if state is None:
+            return Ended(1, "The container was removed outside Quorate")
+        if _is_running(state):
+            raise EngineAway(f"The container {name} was started again after its log had ended.")
+        code = int(state.get("ExitCode") or 0)
+        limit = self._asked.memory
+        if state.get("OOMKilled") and code:
+            return Ended(code, f"The container needed more memory than {limit or 'the host has'}")
+        if code == KILLED:
+            why = f", perhaps because it needed more memory than {limit}" if limit else ""
+            return Ended(code, f"The container was killed{why}")
+        return Ended(code, str(state.get("Error") or "") if code else "")
+
+    async def _state(self, name: str) -> dict[str, Any] | None:
+        """Returns None if the container does not exist."""
+        reply = await self._api.call("GET", f"/containers/{name}/json")
+        if reply.status == 404:
+            return None
+        if not reply.is_ok or not isinstance(reply.body, dict):
+            raise EngineAway(f"The engine could not inspect {name}: {_brief(reply)}")
+        state: dict[str, Any] = reply.body["State"]
+        return state
+
+    # -- end -------------------------------------------------------------------------------------
+
+    async def stop(self, name: str, grace_seconds: float) -> None:
+        """SIGTERM, then SIGKILL."""
+        await self._api.call(
+            "POST",
+            f"/containers/{name}/stop",
+            seconds=grace_seconds + ANSWER_SECONDS,
+            query={"t": round(grace_seconds)},
+        )
+
+    async def remove(self, name: str) -> None:
+        await remove(self._api, name)
+
+
+async def remove(api: EngineApi, name: str) -> None:
+    """Removes the container and its anonymous volumes."""
+    query = {"force": 1, "v": 1}
+    reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
+    if not reply.is_ok and reply.status not in (404, 409):
+        raise EngineAway(f"The engine could not remove {name}: {_brief(reply)}")
+
+
+async def names_of_all(api: EngineApi) -> list[str]:
+    """The names of all containers that belong to jobs."""
+    query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
+    reply = await api.call("GET", "/containers/json", query=query)
+    if not reply.is_ok:
+        raise EngineAway(f"The engine could not list its containers: {_brief(reply)}")
+    return [name.removeprefix("/") for each in reply.body for name in each["Names"]]
+
+
+def _is_running(state: Mapping[str, Any] | None) -> bool:
+    return state is not None and bool(state.get("Running") or state.get("Status") in NOT_ENDED)
+
+
+def _brief(reply: Reply) -> str:
+    return reply.message[:500]
+
+
+def _says(told: str, texts: Iterable[str]) -> bool:
+    return any(each in told.lower() for each in texts)
+
+
+def _refusal(told: str, reply: Reply) -> Exception:
+    """Docker reports a permanent error by its status. Podman answers 500 to every error."""
+    is_final = reply.status < 500 or _says(reply.message, WRONG)
+    return (EngineRefused if is_final else WorkFailed)(told)
+
+
+async def _pull_error(answer: ClientResponse) -> str:
+    """Returns the error of a pull, or "". A pull streams JSON lines, and the last one decides."""
+    if answer.status >= 400:
+        return _brief(await reply_of(answer))
+    last = b""
+    async for line in answer.content:
+        last = line.strip() or last
+    try:
+        event = msgspec.json.decode(last, type=dict[str, Any]) if last else {}
+    except msgspec.DecodeError:
+        raise EngineAway("The engine's response to an image pull was cut off.") from None
+    return str(event.get("error") or (event.get("errorDetail") or {}).get("message") or "")[:500]

@@ -1,0 +1,158 @@
+"""The payload of the task `container`, and the worker's rules for it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from ....errors import NonRetryable
+from ....executors.engine_settings import ContainerRules
+from ....wire.parsing.sizes import parse_size
+from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
+
+SHELL = ["/bin/sh", "-c"]
+CPU_SHARES = 1_000_000_000  # The engine's units for one core.
+MODES = frozenset(("ro", "rw", "z", "Z"))  # The mount options of a volume.
+_IMAGE = re.compile(r"[\w.:/@-]+", re.ASCII)
+
+Size = int | str
+
+
+class NotAllowed(NonRetryable):
+    """The worker's flags do not allow this image or volume."""
+
+    code = "not_allowed"
+
+
+class ContainerOptions(
+    msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True
+):
+    """How a container runs. `memory` is a number of bytes or "2GB", `cpu` a number of cores, `gpus`
+    "all" or how many; `volumes` are written as for `docker run -v`."""
+
+    image: Annotated[str, Meta(min_length=1, max_length=500)]
+    env: dict[str, str] = {}
+    volumes: list[str] = []
+    cpu: Annotated[float, Meta(gt=0)] | None = None
+    memory: Size | None = None
+    gpus: Annotated[int, Meta(ge=1)] | Literal["all"] | None = None
+    user: str = ""
+    workdir: str = ""
+    pull: Literal["missing", "always", "never"] = "missing"
+    stop_seconds: Annotated[float, Meta(ge=0, le=GRACE_SECONDS_MAX)] = GRACE_SECONDS
+
+    def __post_init__(self) -> None:
+        if not _IMAGE.fullmatch(self.image):
+            raise ValueError(f"{self.image!r} is not an image name, such as python:3.13-slim")
+        for name in self.env:
+            if not name or "=" in name or "\0" in name:
+                raise ValueError(f"{name!r} is not a valid name for an environment variable")
+        for volume in self.volumes:
+            split_volume(volume)
+        self.memory_bytes  # noqa: B018 - Raises if the size is invalid.
+
+    @property
+    def memory_bytes(self) -> int:
+        """0 means no limit."""
+        if self.memory is None:
+            return 0
+        found = round(parse_size(str(self.memory)))
+        if found < 1:
+            raise ValueError("memory must be a positive size, such as 512MB")
+        return found
+
+
+class ContainerPayload(ContainerOptions, kw_only=True):
+    """A shell line (string) or the arguments of the image's own program (list). `payload` is what
+    `quorate.attach()` gives there."""
+
+    command: str | list[str] | None = None
+    entrypoint: str | list[str] | None = None
+    payload: Any = None
+    job: Any = None  # The cluster adds it to a job that follows another job.
+
+
+def split_volume(text: str) -> tuple[str, str, Sequence[str]]:
+    """Returns the host path or volume name, the path in the container, and the mount options."""
+    source, _, rest = text.partition(":")
+    place, _, modes = rest.partition(":")
+    given = modes.split(",") if modes else []
+    if not source or not place.startswith("/") or not MODES.issuperset(given):
+        raise ValueError(
+            f"{text!r} is not a valid volume. Write /host/path:/path:ro or name:/path."
+        )
+    return source, place, given
+
+
+def tagged(image: str) -> tuple[str, str]:
+    """Splits an image into its name and its tag or digest."""
+    name, at, digest = image.partition("@")
+    if at:
+        return name, digest
+    folder, slash, last = image.rpartition("/")
+    last, colon, tag = last.partition(":")
+    return folder + slash + last, tag if colon else "latest"
+
+
+def check_allowed(rules: ContainerRules, asked: ContainerOptions) -> None:
+    """Raises NotAllowed if the rules do not allow the image or one of the volumes."""
+    name, tag = tagged(asked.image)
+    images = (asked.image, name, f"{name}:{tag}")
+    if not any(fnmatchcase(each, pattern) for each in images for pattern in rules.images):
+        raise NotAllowed(
+            f"This worker does not allow the image {asked.image}. Its flag --containers allows "
+            f"{', '.join(rules.images)}."
+        )
+    for volume in asked.volumes:
+        source, _, modes = split_volume(volume)
+        is_read_only = f"{source}:ro" in rules.volumes and "ro" in modes
+        if source not in rules.volumes and not is_read_only:
+            raise NotAllowed(
+                f"This worker does not allow the volume {volume}. Its flag --container-volumes "
+                "allows " + (", ".join(rules.volumes) or "nothing")
+            )
+
+
+def creation_of(
+    asked: ContainerPayload, rules: ContainerRules, environment: Mapping[str, str]
+) -> dict[str, Any]:
+    """Builds the request that creates the container."""
+    command, entrypoint = asked.command, asked.entrypoint
+    if isinstance(command, str):
+        command, entrypoint = [command], entrypoint or SHELL
+    host: dict[str, Any] = {
+        "Binds": asked.volumes,
+        "LogConfig": {"Type": "json-file"},  # Other log drivers may not be readable.
+    }
+    if asked.memory_bytes:
+        host["Memory"] = host["MemorySwap"] = asked.memory_bytes
+    if asked.cpu is not None:
+        host["NanoCpus"] = round(asked.cpu * CPU_SHARES)
+    if asked.gpus is not None:
+        count = -1 if asked.gpus == "all" else asked.gpus
+        host["DeviceRequests"] = [{"Count": count, "Capabilities": [["gpu"]]}]
+    if rules.network:
+        host["NetworkMode"] = rules.network
+    made: dict[str, Any] = {
+        "Image": asked.image,
+        "Env": [f"{name}={value}" for name, value in {**environment, **asked.env}.items()],
+        "Labels": {
+            "quorate.job": environment["QUORATE_JOB_ID"],
+            "quorate.task": environment["QUORATE_TASK"],
+        },
+        "HostConfig": host,
+    }
+    if command is not None:
+        made["Cmd"] = command
+    if entrypoint is not None:
+        made["Entrypoint"] = [entrypoint] if isinstance(entrypoint, str) else entrypoint
+    if asked.user:
+        made["User"] = asked.user
+    if asked.workdir:
+        made["WorkingDir"] = asked.workdir
+    return made

@@ -1,0 +1,243 @@
+"""Runs a job as a program on a Dask worker.
+
+The work is a Dask task that is published as a dataset under its name. It therefore continues when
+the client that submitted it is gone, and another client can find it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ....errors import QuorateError
+from ..base import Ended, EngineAway, Line, restart_notice
+from . import there
+from .spec import DaskPayload
+
+CONNECT_SECONDS = 10.0
+ANSWER_SECONDS = 30.0
+END_SECONDS = 10.0  # How long to wait beyond the grace period.
+LOOK_SECONDS = 1.0  # The polling interval until the subscription has delivered a line.
+
+T = TypeVar("T")
+
+
+def require_dask() -> None:
+    """Raises QuorateError if the package is missing."""
+    try:
+        import distributed  # noqa: F401
+    except ImportError:
+        told = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
+        raise QuorateError(told) from None
+
+
+class DaskCluster:
+    """The connection that all Dask jobs of a worker share."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self._client: Any = None
+        self._is_closed = False
+        self._lock = asyncio.Lock()
+
+    async def client(self) -> Any:
+        """Returns a connected client, or raises EngineAway."""
+        async with self._lock:
+            if self._is_closed:
+                raise EngineAway("The worker is stopping.")
+            if self._client is not None and self._client.status != "running":
+                await self._hang_up()
+            if self._client is None:
+                from distributed import Client
+
+                client: Any = Client(
+                    self.address, asynchronous=True, set_as_default=False, timeout=CONNECT_SECONDS
+                )
+                self._client = await self.asked(client)
+            return self._client
+
+    async def asked(self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
+        """Awaits a call of the client. Raises EngineAway if the scheduler does not answer."""
+        try:
+            async with asyncio.timeout(seconds):
+                return await call
+        except (OSError, TimeoutError) as error:  # Dask's connection errors are OSErrors.
+            told = str(error) or type(error).__name__
+            raise EngineAway(f"Cannot reach Dask at {self.address}: {told}") from error
+        except (CancelledError, RuntimeError) as error:
+            # Dask raises these for the futures and calls of a client that has lost its connection.
+            if isinstance(error, RuntimeError) and self._is_connected():
+                raise
+            raise EngineAway(f"The connection to Dask at {self.address} was lost.") from error
+
+    def _is_connected(self) -> bool:
+        return self._client is not None and self._client.status == "running"
+
+    async def found(self, name: str) -> Any:
+        """Returns the future that is published under this name, or None."""
+        client = await self.client()
+        return await self.asked(client.get_dataset(name, default=None))
+
+    async def close(self) -> None:
+        """Closes permanently, because nobody would close a later connection."""
+        self._is_closed = True
+        await self._hang_up()
+
+    async def _hang_up(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            await client.close()
+
+
+class DaskEngine:
+    """The `Engine` for one attempt of a job."""
+
+    def __init__(self, cluster: DaskCluster, asked: DaskPayload) -> None:
+        self.where = cluster.address
+        self._cluster = cluster
+        self._asked = asked
+        self._future: Any = None  # The future that `lines` has followed.
+
+    async def start(self, name: str, environment: Mapping[str, str]) -> bool:
+        """If this worker dies before the task is published, Dask cancels the task."""
+        if await self._cluster.found(name) is not None:
+            return False
+        client = await self._cluster.client()
+        variables = {**environment, **self._asked.env}
+        future = client.submit(
+            there.working(),
+            name,
+            self._asked.command,
+            variables,
+            key=name,
+            pure=False,
+            resources=self._asked.resources or None,
+        )
+        await self._cluster.asked(client.publish_dataset(future, name=name))
+        return True
+
+    # -- follow ----------------------------------------------------------------------------------
+
+    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+        """Combines stored events with a subscription. The two may overlap."""
+        future = self._future = await self._cluster.found(name)
+        if future is None:
+            return
+        client = await self._cluster.client()
+        news: asyncio.Queue[Any] = asyncio.Queue()
+        client.subscribe_topic(name, news.put_nowait)
+        over = asyncio.ensure_future(_over(future))
+        over.add_done_callback(lambda _: news.put_nowait(None))
+        log, is_heard = _Log(after), False
+        try:
+            # Only the delivery of an unread line proves that the subscription is active.
+            while True:
+                for line in log.read(await self._cluster.asked(client.get_events(name))):
+                    yield line
+                if is_heard:
+                    break
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_SECONDS):
+                        event = await news.get()
+                    is_heard = event is None or log.is_unread(event)
+            while event is not None and (event := await news.get()) is not None:
+                for line in log.read([event]):
+                    yield line
+            for line in log.read(await self._cluster.asked(client.get_events(name))):
+                yield line
+        finally:
+            over.cancel()
+            if client.status == "running":
+                client.unsubscribe_topic(name)
+
+    async def ended(self, name: str) -> Ended:
+        future = self._future
+        if future is None:
+            return Ended(1, "The Dask task was deleted, or Dask's scheduler was restarted")
+        # A lost connection cancels the client's futures, but the published task continues.
+        if future.status in ("pending", "lost") or _is_disconnected(future):
+            raise EngineAway(f"The Dask task {name} has not ended, or its connection was lost.")
+        if future.status != "finished":
+            error = (
+                await self._cluster.asked(future.exception()) if future.status == "error" else None
+            )
+            return Ended(1, f"Dask could not run the program: {error or future.status}")
+        code = int(await self._cluster.asked(future.result()))
+        return Ended(128 - code if code < 0 else code)
+
+    # -- end -------------------------------------------------------------------------------------
+
+    async def stop(self, name: str, grace_seconds: float) -> None:
+        await stop(self._cluster, name, grace_seconds)
+
+    async def remove(self, name: str) -> None:
+        await remove(self._cluster, name)
+
+
+async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
+    """Signals the program, because Dask cannot interrupt a task that has started."""
+    client, future = await cluster.client(), await cluster.found(name)
+    busy = await cluster.asked(client.processing())
+    if workers := [address for address, keys in busy.items() if name in keys]:
+        ends = client.run(there.ending(), name, grace_seconds, workers=workers)
+        await cluster.asked(ends, grace_seconds + END_SECONDS)
+    elif future is not None:
+        await cluster.asked(client.cancel([future], force=True))
+
+
+async def remove(cluster: DaskCluster, name: str) -> None:
+    client, future = await cluster.client(), await cluster.found(name)
+    if future is not None:
+        if future.status == "pending":
+            await stop(cluster, name, 0)
+        await cluster.asked(client.unpublish_dataset(name))
+    await cluster.asked(client.run_on_scheduler(there.forgetting(), name))
+
+
+async def names_of_all(cluster: DaskCluster) -> list[str]:
+    """The names of all published datasets, including those of other applications."""
+    client = await cluster.client()
+    return [str(name) for name in await cluster.asked(client.list_datasets())]
+
+
+def _is_disconnected(future: Any) -> bool:
+    """Whether the future was cancelled locally. Such a future no longer belongs to its client."""
+    client = future.client
+    is_dropped = client.status != "running" or future.key not in client.futures
+    return bool(future.status == "cancelled" and is_dropped)
+
+
+async def _over(future: Any) -> None:
+    """Waits for any end of the future. `distributed.wait` would need a default client."""
+    with suppress(Exception):
+        await future.exception()
+
+
+class _Log:
+    """Yields each line once. A position is the id of a run and the number of its lines read."""
+
+    def __init__(self, after: str) -> None:
+        self._run, _, count = after.partition(":")
+        self._read = {self._run: int(count or 0)}
+
+    def is_unread(self, event: Any) -> bool:
+        run, first, lines = event[1]
+        return bool(first + len(lines) > self._read.get(run, 0))
+
+    def read(self, events: Iterable[Any]) -> Iterable[Line]:
+        told = [message for _, message in events]
+        runs = [message[0] for message in told]
+        if self._run in runs:  # Earlier runs have been read completely.
+            told = told[runs.index(self._run) :]
+        for run, first, lines in told:
+            if self._run and run not in self._read:  # Dask has lost a worker and repeats the task.
+                self._run, self._read[run] = run, 0
+                yield restart_notice(f"{run}:0")
+            for number, text in enumerate(lines, first + 1):
+                if number > self._read.get(run, 0):
+                    self._read[run] = number
+                    self._run = run
+                    yield Line(text, f"{run}:{number}")

@@ -1,0 +1,55 @@
+"""The built-in task `container`: an image that Docker or Podman runs.
+
+Whoever can start any container is root on that host, so a worker takes such jobs only if it is told
+which images they may name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from ....application.context import GetContext
+from ....executors.base import Tools, read_payload
+from ..base import patiently
+from ..containers.engine import ContainerEngine, names_of_all, remove
+from ..containers.spec import ContainerPayload, check_allowed
+from .delegated import Delegated
+
+_decoder = msgspec.json.Decoder(ContainerPayload)
+
+
+class ContainerJob(Delegated):
+    """Starts them by the worker's engine."""
+
+    looks_after = True
+
+    def __init__(self, tools: Tools) -> None:
+        super().__init__(tools)
+        self._tools = tools
+
+    async def start(self, payload: bytes, get_context: GetContext) -> Any:
+        """Output: what the program has called its result, else as that of `command`."""
+        asked: ContainerPayload = read_payload(payload, _decoder, "container")
+        rules, api = self._tools.containers, self._tools.container_engine()
+        check_allowed(rules, asked)
+        context = get_context()
+
+        def tell(text: str) -> None:
+            context.progress(message=text)
+
+        try:
+            where = await patiently(api.where)
+        except asyncio.CancelledError:
+            raise asyncio.CancelledError from None  # where it waited tells nobody anything
+        engine = ContainerEngine(api, where, asked, rules, tell)
+        return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
+
+    async def left(self) -> Iterable[str]:
+        return await names_of_all(self._tools.container_engine())
+
+    async def discard(self, name: str) -> None:
+        await remove(self._tools.container_engine(), name)

@@ -1,0 +1,54 @@
+"""The built-in task `dask`: a program on a worker of a Dask cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from ....application.context import GetContext
+from ....executors.base import Tools, read_payload
+from ..dask.spec import DaskPayload
+from .delegated import Delegated
+
+_decoder = msgspec.json.Decoder(DaskPayload)
+
+
+class DaskJob(Delegated):
+    """Of the scheduler that its worker names."""
+
+    looks_after = True
+
+    def __init__(self, tools: Tools) -> None:
+        super().__init__(tools)
+        self._tools = tools
+
+    @cached_property
+    def _cluster(self) -> Any:
+        from ..dask.engine import DaskCluster
+
+        cluster = DaskCluster(self._tools.engines.dask)
+        self._tools.on_closing.append(cluster.close)
+        return cluster
+
+    async def start(self, payload: bytes, get_context: GetContext) -> Any:
+        """Output: what the program has called its result, else as that of `command`."""
+        from ..dask.engine import DaskEngine
+
+        asked: DaskPayload = read_payload(payload, _decoder, "dask")
+        engine = DaskEngine(self._cluster, asked)
+        return await self.follow(
+            get_context(), engine, asked.payload, grace_seconds=asked.stop_seconds
+        )
+
+    async def left(self) -> Iterable[str]:
+        from ..dask.engine import names_of_all
+
+        return await names_of_all(self._cluster)
+
+    async def discard(self, name: str) -> None:
+        from ..dask.engine import remove
+
+        await remove(self._cluster, name)

@@ -1,0 +1,58 @@
+"""The built-in task `kubernetes`: a pod, as a Job of the namespace that its worker names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from ....application.context import GetContext
+from ....executors.base import Tools, read_payload
+from ..kubernetes.spec import KubernetesPayload
+from .delegated import Delegated
+
+_decoder = msgspec.json.Decoder(KubernetesPayload)
+
+
+class KubernetesJob(Delegated):
+    """What its pods may do is decided by the cluster, for the worker's account."""
+
+    looks_after = True
+
+    def __init__(self, tools: Tools) -> None:
+        super().__init__(tools)
+        self._tools = tools
+
+    @cached_property
+    def _api(self) -> Any:
+        from ..kubernetes.api import KubernetesApi
+        from ..kubernetes.credentials import find_access
+
+        api = KubernetesApi(find_access(), self._tools.engines.kubernetes)
+        self._tools.on_closing.append(api.close)
+        return api
+
+    async def start(self, payload: bytes, get_context: GetContext) -> Any:
+        """Output: what the program has called its result, else as that of `command`."""
+        from ..kubernetes.engine import KubernetesEngine
+
+        asked: KubernetesPayload = read_payload(payload, _decoder, "kubernetes")
+        context = get_context()
+
+        def tell(text: str) -> None:
+            context.progress(message=text or "The program is running.")
+
+        engine = KubernetesEngine(self._api, asked, tell)
+        return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
+
+    async def left(self) -> Iterable[str]:
+        from ..kubernetes.engine import names_of_all
+
+        return await names_of_all(self._api)
+
+    async def discard(self, name: str) -> None:
+        from ..kubernetes.engine import remove
+
+        await remove(self._api, name)

@@ -1,0 +1,54 @@
+"""The built-in task `ray`: a program at a cluster of Ray, by its Jobs API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from ....application.context import GetContext
+from ....executors.base import Tools, read_payload
+from ..ray.spec import RayPayload
+from .delegated import Delegated
+
+_decoder = msgspec.json.Decoder(RayPayload)
+
+
+class RayJob(Delegated):
+    """At the address that its worker names."""
+
+    looks_after = True
+
+    def __init__(self, tools: Tools) -> None:
+        super().__init__(tools)
+        self._tools = tools
+
+    @cached_property
+    def _api(self) -> Any:
+        from ..ray.api import RayApi
+
+        api = RayApi(self._tools.engines.ray)
+        self._tools.on_closing.append(api.close)
+        return api
+
+    async def start(self, payload: bytes, get_context: GetContext) -> Any:
+        """Output: what the program has called its result, else as that of `command`."""
+        from ..ray.engine import RayEngine
+
+        asked: RayPayload = read_payload(payload, _decoder, "ray")
+        engine = RayEngine(self._api, asked)
+        return await self.follow(
+            get_context(), engine, asked.payload, grace_seconds=asked.stop_seconds
+        )
+
+    async def left(self) -> Iterable[str]:
+        from ..ray.engine import names_of_all
+
+        return await names_of_all(self._api)
+
+    async def discard(self, name: str) -> None:
+        from ..ray.engine import remove
+
+        await remove(self._api, name)

@@ -1,0 +1,193 @@
+"""The HTTP client that the Kubernetes and Ray engines share."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+import msgspec
+
+from ...wire.parsing.retry_after import retry_after_seconds
+from . import base
+from .base import EngineAway
+
+ANSWER_SECONDS = 30.0
+CONNECT_SECONDS = 10.0
+SILENT_SECONDS = 310.0  # Longer than any watch.
+BUSY_SECONDS_MAX = 30.0  # The longest Retry-After that is honoured.
+TEMPORARY = (408, 429, 502, 503, 504)
+
+Query = Mapping[str, str | int]
+
+
+class Reply(NamedTuple):
+    """A complete response. `body` is its JSON value, or its text if it is not JSON."""
+
+    status: int
+    body: Any
+
+    @property
+    def is_ok(self) -> bool:
+        return self.status < 400
+
+    @property
+    def message(self) -> str:
+        """The message of an error response."""
+        told = self.body.get("message") if isinstance(self.body, dict) else self.body
+        return str(told or f"status {self.status}").strip()
+
+
+class HttpApi:
+    """`passing` has the statuses of temporary errors. `token` is called for each request."""
+
+    engine = ""
+    passing: tuple[int, ...] = TEMPORARY
+
+    def __init__(
+        self, url: str, token: Callable[[], str], tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.url = url.rstrip("/")
+        self._token = token
+        self._tls = tls
+        self._session: aiohttp.ClientSession | None = None
+
+    async def call(
+        self, method: str, path: str, body: Any = None, *, query: Query | None = None
+    ) -> Reply:
+        """Raises EngineAway if the request fails or the response is a temporary error."""
+        async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as answer:
+            reply = await reply_of(answer)
+        if reply.status in self.passing:
+            await wait_as_asked(answer)
+            raise EngineAway(f"{self.engine} answered {reply.status}: {reply.message}")
+        return reply
+
+    @asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        query: Query | None = None,
+        seconds: float | None = None,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Opens a streaming response."""
+        timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
+        with self.heard():
+            headers = {"Content-Type": "application/json", **await self.headers()}
+            async with self.session().request(
+                method,
+                self.url + path,
+                params=query,
+                data=None if body is None else msgspec.json.encode(body),
+                headers=headers,
+                timeout=timeout,
+                **self.connection_options(),
+            ) as answer:
+                if answer.status == 401:
+                    self.unauthorized()
+                yield answer
+
+    def connection_options(self) -> dict[str, Any]:
+        """Additional arguments for aiohttp's `request`."""
+        return {}
+
+    def unauthorized(self) -> None:
+        """Called when the server has rejected the credentials."""
+
+    @contextmanager
+    def heard(self) -> Iterator[None]:
+        """Turns connection errors into EngineAway."""
+        try:
+            yield
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            told = str(error) or type(error).__name__
+            raise EngineAway(f"Cannot reach {self.engine} at {self.url}: {told}") from error
+
+    async def headers(self) -> Mapping[str, str]:
+        token = await asyncio.to_thread(self._token)  # It may run a credential plug-in.
+        return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def session(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+            self._session = aiohttp.ClientSession(
+                connector=connector, cookie_jar=aiohttp.DummyCookieJar()
+            )
+        return self._session
+
+    async def close(self) -> None:
+        """A later request opens a new session."""
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+
+
+def tls_context(*, cafile: Path | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Verifies certificates as the Go clients of Docker and Kubernetes do, on any Python version.
+
+    Python 3.13 would reject certificates without key identifiers, which older clusters have."""
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+async def wait_as_asked(answer: aiohttp.ClientResponse) -> None:
+    """Sleeps for the response's Retry-After, if it has one."""
+    seconds = retry_after_seconds(answer.headers.get("Retry-After"))
+    await asyncio.sleep(min(seconds or 0.0, BUSY_SECONDS_MAX))
+
+
+async def retrying_server_errors(
+    request: Callable[[], Awaitable[Reply]], is_permanent: Callable[[Reply], bool]
+) -> Reply:
+    """Repeats a request a few times after status 500, which Podman and Ray use for all errors."""
+    for _ in range(base.SERVER_ERROR_TRIES - 1):
+        reply = await request()
+        if reply.status != 500 or is_permanent(reply):
+            return reply
+        await asyncio.sleep(base.PAUSE_SECONDS)
+    return await request()
+
+
+async def reply_of(answer: aiohttp.ClientResponse) -> Reply:
+    """Reads the whole response."""
+    text = await answer.read()
+    try:
+        return Reply(answer.status, msgspec.json.decode(text) if text else None)
+    except msgspec.DecodeError:
+        return Reply(answer.status, text.decode(errors="replace"))
+
+
+async def lines_of(answer: aiohttp.ClientResponse, *, is_final: bool) -> AsyncIterator[bytes]:
+    """Yields lines of any length.
+
+    If the response `is_final`, a last line without a line break is yielded too, and a long silence
+    raises TimeoutError. Otherwise the caller will ask again: an incomplete line is dropped, and a
+    long silence ends the iteration, because the connection may have died unnoticed."""
+    begun = bytearray()
+    while True:
+        try:
+            async with asyncio.timeout(ANSWER_SECONDS if is_final else SILENT_SECONDS):
+                chunk = await answer.content.readany()
+        except TimeoutError:
+            answer.close()
+            if is_final:
+                raise
+            return
+        if not chunk:
+            break
+        *ended, rest = chunk.split(b"\n")
+        for part in ended:
+            yield bytes(begun + part)
+            begun.clear()
+        begun += rest
+    if begun and is_final:
+        yield bytes(begun)

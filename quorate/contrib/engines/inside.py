@@ -1,0 +1,142 @@
+"""Runs a task's function as the program of a container, a pod, or a Ray or Dask job:
+
+    python -m quorate.delegation.inside shop resize
+
+The application and Quorate have to be installed there. The function is run by the code that a
+worker's child processes use. Messages for the worker are sent through `quorate.attached`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+from typing import Any
+
+from ...attached import Attached, attach
+from ...executors import process_wire as wire
+from ...executors.process_child import Process
+
+STOP_SECONDS = 2  # The time for a function to notice `ctx.cancelled`.
+STOPPED = 143  # 128 + SIGTERM
+NO_STEPS = (
+    "Steps and waits are not available in a function that runs on an external engine. Call this "
+    "task with ctx.call from a durable function, or save its progress with ctx.checkpoint."
+)
+
+
+class WorkerHere:
+    """Plays the worker's part of the process protocol, within the same process."""
+
+    def __init__(self, link: socket.socket, job: Attached) -> None:
+        self._link = link
+        self._job = job
+        self._lock = threading.Lock()
+        self.exit_code = 1
+
+    def send(self, message: wire.ToProcess) -> None:
+        with self._lock:
+            self._link.sendall(wire.framed(message))
+
+    def serve(self, module: str, name: str) -> None:
+        """Requests one run. This runs in a thread, because the function needs the main thread."""
+        path = os.path.abspath(sys.argv[0])  # noqa: PTH100 - as the process reads it
+        self.send(wire.Begin([module], path, sys.path, logging.INFO))
+        while (message := self._read()) is not None:
+            if isinstance(message, wire.Ready) and not message.error:
+                # The function's log records arrive through its context.
+                logging.getLogger().handlers[:] = [logging.NullHandler()]
+                self.send(self._run(module, name))
+            elif isinstance(message, wire.Ready):
+                self._fail("", f"The engine cannot import {module}: {message.error}", retry=False)
+                break
+            elif isinstance(message, wire.Ended):
+                self._end(message)
+                break
+            else:
+                self._hear(message)
+        self._link.shutdown(socket.SHUT_RDWR)
+
+    def _run(self, module: str, name: str) -> wire.Run:
+        job = self._job
+        failures, retries = (
+            int(os.environ.get(name) or 0) for name in ("QUORATE_FAILURES", "QUORATE_MAX_RETRIES")
+        )
+        return wire.Run(
+            module, name, int(job.id or 0), job.attempt, job.queue, failures, retries, "", 0.0,
+            (job.payload or "").encode(), (job.last_checkpoint or "").encode(),
+        )  # fmt: skip
+
+    def _hear(self, message: Any) -> None:
+        if isinstance(message, wire.Line | wire.Where):
+            self._job.log(message.text)
+        elif isinstance(message, wire.ProgressReport):
+            self._job.progress(message.fraction, message.message)
+        elif isinstance(message, wire.Checkpoint):
+            self._job.checkpoint(message.state.decode())
+        elif isinstance(message, wire.Used):
+            self._job.say("used", [message.key, message.amount])
+        elif isinstance(message, wire.Ask):
+            self.send(wire.Told(message.number, b"", NO_STEPS))
+
+    def _end(self, ended: wire.Ended) -> None:
+        if isinstance(ended, wire.Done):
+            output = None if ended.output is None else json.loads(ended.output)
+            self._job.result(output)
+            self.exit_code = 0
+        elif isinstance(ended, wire.Failed):
+            if ended.traceback:
+                self._job.log(ended.traceback)
+            retry: bool | float = ended.retryable
+            if retry and ended.retry_after_ms is not None:
+                retry = ended.retry_after_ms / 1000
+            self._fail(ended.error_type, ended.message, retry=retry, postpones=ended.postpones)
+        elif isinstance(ended, wire.Again):
+            self._fail("BeginAgain", NO_STEPS, retry=False)
+        else:
+            self.exit_code = STOPPED
+
+    def _fail(
+        self, kind: str, message: str, *, retry: bool | float, postpones: bool = False
+    ) -> None:
+        self._job.say("failure", [kind, message, retry, postpones])
+
+    def _read(self) -> Any:
+        head = self._exactly(wire.LENGTH.size)
+        return wire.read_by_worker(self._exactly(*wire.LENGTH.unpack(head))) if head else None
+
+    def _exactly(self, count: int) -> bytes:
+        parts = bytearray()
+        while len(parts) < count:
+            part = self._link.recv(count - len(parts))
+            if not part:
+                return b""
+            parts += part
+        return bytes(parts)
+
+    def stop(self, *_: object) -> None:
+        """Handles SIGTERM: tells the function to stop, and exits shortly afterwards."""
+        self.send(wire.Stop())
+        signal.signal(signal.SIGALRM, lambda *_: os._exit(STOPPED))
+        signal.alarm(STOP_SECONDS)
+
+
+def main() -> int:
+    module, name = sys.argv[1:]
+    ours, theirs = socket.socketpair()
+    here = WorkerHere(ours, attach())
+    signal.signal(signal.SIGTERM, here.stop)
+    thread = threading.Thread(target=here.serve, args=(module, name), daemon=True)
+    thread.start()
+    with theirs:
+        Process(theirs).serve()
+    thread.join()
+    return here.exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

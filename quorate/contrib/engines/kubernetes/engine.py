@@ -1,0 +1,269 @@
+"""Runs a job as a Kubernetes Job with one pod."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing
+from datetime import UTC, datetime
+from typing import Any
+
+from ....errors import RetryLater
+from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed, restart_notice
+from ..containers.logs import Place, timed
+from ..http_api import Query, Reply
+from .api import KubernetesApi
+from .pods import PodState, state_of
+from .spec import LABELS, MAIN, KubernetesPayload, manifest_of
+
+AGAIN_SECONDS = 5.0  # The delay before a disrupted pod is replaced.
+TAIL_SECONDS = 0.2  # The pause before a log that ended early is requested again. It doubles.
+TAIL_SECONDS_MAX = 5.0
+MADE_SECONDS = 1.0  # The polling interval while a Job has no pod.
+SUSPENDED_POLLS = 5  # A suspended Job may wait for hours, so its interval grows to this multiple.
+STOP_SECONDS = 0.5  # The polling interval while a pod stops.
+STOP_SECONDS_MAX = 10.0  # How long to wait beyond the grace period; the node may be gone.
+SUSPENDED = "The Kubernetes Job is suspended. Waiting until it is resumed."
+TERMINATING = "The pod is being deleted. Waiting for Kubernetes to replace it or to end the Job."
+NO_POD = "Kubernetes has not created the pod yet. A quota or an admission policy may prevent it."
+SELECTOR = ",".join(f"{name}={value}" for name, value in LABELS.items())
+
+
+class KubernetesEngine:
+    """The `Engine` for one attempt. `tell` receives what the pod waits for, or "" once it runs."""
+
+    def __init__(
+        self, api: KubernetesApi, asked: KubernetesPayload, tell: Callable[[str], None]
+    ) -> None:
+        self.where = api.where
+        self._api = api
+        self._asked = asked
+        self._tell = tell
+        self._told = ""
+        self._given_up: Ended | None = None
+        self._pod: PodState | None = None  # The pod that `lines` has followed to its end.
+        self._pod_id = ""  # The random suffix of the name of the pod that was followed last.
+
+    async def start(self, name: str, environment: Mapping[str, str]) -> bool:
+        """Kubernetes accepts each name once, so a repeated request creates no second Job."""
+        body = manifest_of(self._asked, name, environment)
+        reply = await self._api.call("POST", self._api.jobs, body)
+        if reply.status == 409:
+            if isinstance(reply.body, dict) and reply.body.get("reason") == "AlreadyExists":
+                return False
+            _good(reply)  # Other conflicts are temporary, such as concurrent updates of a quota.
+        if not reply.is_ok:
+            # Quotas and admission policies are checked before the name, so the Job may exist.
+            found = await self._api.call("GET", f"{self._api.jobs}/{name}")
+            if found.is_ok:
+                return False
+            text = f"Kubernetes rejected the Job: {reply.message}"
+            raise (WorkFailed if "exceeded quota" in text else EngineRefused)(text)
+        return True
+
+    # -- follow ----------------------------------------------------------------------------------
+
+    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+        """A followed log can end early, so the log is read once more after the pod has ended.
+
+        A position is that of `Place`, a slash and the pod's id: a Job that was suspended while it
+        ran gets a new pod when it is resumed."""
+        place, _, pod_id = after.partition("/")
+        self._pod, self._pod_id, pause = None, self._pod_id or pod_id, TAIL_SECONDS
+        while (pod := await self._begun(name)) is not None:
+            earlier, self._pod_id = self._pod_id, pod.name[-5:]
+            if earlier and earlier != self._pod_id:
+                place = str(Place())
+                yield restart_notice(f"{place}/{self._pod_id}")
+            before, self._pod = place, pod if pod.ended is not None else None
+            if pod.has_begun:
+                async for text, place in self._read(pod, before):
+                    yield Line(text, f"{place}/{self._pod_id}")
+            if pod.ended is not None:
+                return
+            pause = TAIL_SECONDS if place != before else min(2 * pause, TAIL_SECONDS_MAX)
+            await asyncio.sleep(pause)
+
+    async def _begun(self, name: str) -> PodState | None:
+        """Waits until the program runs or has ended. Returns None if it never will."""
+        seconds, loop = self._asked.start_seconds, asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(None) as limit, aclosing(self._states(name)) as states:
+                async for pod in states:
+                    if pod.has_begun or pod.ended is not None:
+                        self._say("")
+                        return pod
+                    self._say(pod.waits_for)
+                    if pod.is_hopeless:
+                        self._given_up = Ended(1, pod.waits_for, retry=False)
+                        return None
+                    if pod.waits_for in (SUSPENDED, TERMINATING):
+                        limit.reschedule(None)
+                    elif limit.when() is None:
+                        limit.reschedule(loop.time() + seconds)
+        except TimeoutError:
+            self._given_up = Ended(1, f"The pod did not start within {seconds:g} s. {self._told}")
+        return None
+
+    def _say(self, text: str) -> None:
+        if text != self._told:
+            self._told = text
+            self._tell(text)
+
+    async def _states(self, name: str) -> AsyncGenerator[PodState]:
+        """Yields the pod's state after each change, until the Job has ended without a pod."""
+        polls = 0
+        while (job := await self._job(name)) is not None:
+            query = _pods_of(job)
+            found = await self._found(query)
+            pod = _current_pod(job, found["items"])
+            if pod is None:
+                if _end_of(job) is not None:
+                    return
+                why = TERMINATING if found["items"] else NO_POD
+                why = SUSPENDED if job["spec"].get("suspend") else why
+                yield PodState("", waits_for=why)
+                polls = min(polls + 1, SUSPENDED_POLLS) if why == SUSPENDED else 1
+                await asyncio.sleep(MADE_SECONDS * polls)
+                continue
+            yield state_of(pod, self._asked.memory)
+            since = {**query, "resourceVersion": found["metadata"]["resourceVersion"]}
+            async with aclosing(self._api.watch(self._api.pods, since)) as events:
+                async for event in events:
+                    changed = event["object"]
+                    is_same = changed["metadata"]["name"] == pod["metadata"]["name"]
+                    if event["type"] == "DELETED" or _is_deleted(changed) or not is_same:
+                        break
+                    yield state_of(changed, self._asked.memory)
+
+    async def _job(self, name: str) -> Mapping[str, Any] | None:
+        reply = await self._api.call("GET", f"{self._api.jobs}/{name}")
+        if reply.status == 404:
+            return None
+        job: Mapping[str, Any] = _good(reply)
+        return job
+
+    async def _found(self, query: Query) -> Any:
+        return _good(await self._api.call("GET", self._api.pods, query=query))
+
+    async def _read(self, pod: PodState, after: str) -> AsyncIterator[tuple[str, str]]:
+        """Yields the new lines of one response, each with the position after it."""
+        place, error = Place(after), ""
+        query: dict[str, str | int] = {"container": MAIN, "timestamps": "true"}
+        if pod.ended is None:
+            query["follow"] = "true"
+        if place.since:
+            query["sinceTime"] = f"{datetime.fromtimestamp(place.since, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        try:
+            async with self._api.log(pod.name, query) as lines:
+                if isinstance(lines, Reply):
+                    error = f"Kubernetes answered {lines.status}: {lines.message}"
+                else:
+                    async for text in lines:
+                        time, start = timed(text)
+                        # The kubelet reports errors with status 200, as a last line without a time.
+                        error = "" if time else text[:300].decode(errors="replace")
+                        if time and place.pass_frame(time):
+                            yield text[start:].decode(errors="replace"), str(place)
+        except EngineAway as failure:
+            if pod.ended is None:
+                raise
+            error = str(failure)
+        if error and pod.ended is not None:
+            raise LogUnreadable(error)
+        if error:
+            self._say(f"The pod is running, but its log cannot be read: {error}")
+
+    async def ended(self, name: str) -> Ended:
+        """A pod that was preempted or deleted is replaced without using a retry of the job."""
+        if self._given_up is not None:
+            return self._given_up
+        if self._pod is not None and self._pod.ended is not None:
+            if self._pod.is_disrupted and self._pod.ended.exit_code:
+                raise await self._again(name, self._pod.ended.reason or "The pod was disrupted")
+            return self._pod.ended
+        job = await self._job(name)
+        if job is None:
+            return Ended(1, "The Kubernetes Job was deleted outside Quorate")
+        end = _end_of(job)
+        if end is None:
+            raise EngineAway(f"The Kubernetes Job {name} has not ended yet.")
+        if end["type"] == "Complete":
+            return Ended(0, log_error="the pod was deleted before the worker had read its log.")
+        if end.get("reason") == "DeadlineExceeded":
+            return Ended(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
+        raise await self._again(name, "The pod was deleted, or its node is gone")
+
+    async def _again(self, name: str, why: str) -> RetryLater:
+        await self.remove(name)
+        return RetryLater(AGAIN_SECONDS, f"{why}. The job will start again in a new pod.")
+
+    # -- end -------------------------------------------------------------------------------------
+
+    async def stop(self, name: str, grace_seconds: float) -> None:
+        """Sends SIGTERM, then SIGKILL. Deleting the pod is quicker than deleting its Job."""
+        job = await self._job(name)
+        if job is None:
+            return
+        query = _pods_of(job)
+        grace = {"gracePeriodSeconds": round(grace_seconds)}
+        for pod in (await self._found(query))["items"]:
+            await self._api.call("DELETE", f"{self._api.pods}/{pod['metadata']['name']}", grace)
+        loop = asyncio.get_running_loop()
+        until = loop.time() + grace_seconds + STOP_SECONDS_MAX
+        while loop.time() < until:
+            pods = (await self._found(query))["items"]
+            if all(state_of(pod, None).ended is not None for pod in pods):
+                return
+            await asyncio.sleep(STOP_SECONDS)
+
+    async def remove(self, name: str) -> None:
+        await remove(self._api, name)
+
+
+async def remove(api: KubernetesApi, name: str) -> None:
+    """Deletes the Job and its pod. Without a propagation policy, the pod would stay."""
+    reply = await api.call("DELETE", f"{api.jobs}/{name}", {"propagationPolicy": "Background"})
+    if reply.status != 404:
+        _good(reply)
+
+
+async def names_of_all(api: KubernetesApi) -> list[str]:
+    """The names of all Jobs that Quorate manages in the namespace."""
+    reply = await api.call("GET", api.jobs, query={"labelSelector": SELECTOR})
+    return [job["metadata"]["name"] for job in _good(reply)["items"]]
+
+
+def _end_of(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """The condition that has ended the Job. Other conditions, such as Suspended, are no end."""
+    conditions = (job.get("status") or {}).get("conditions") or []
+    ends = (each for each in conditions if each["type"] in ("Complete", "Failed"))
+    return next((each for each in ends if each["status"] == "True"), None)
+
+
+def _is_deleted(pod: Mapping[str, Any]) -> bool:
+    return bool(pod["metadata"].get("deletionTimestamp"))
+
+
+def _current_pod(job: Mapping[str, Any], pods: list[Any]) -> Mapping[str, Any] | None:
+    """The pod whose end is the end of the job.
+
+    A deleted pod counts only if it has completed the Job. Otherwise it was interrupted, even if its
+    program answered SIGTERM with exit code 0."""
+    end = _end_of(job)
+    is_complete = end is not None and end["type"] == "Complete"
+    pods = [pod for pod in pods if not _is_deleted(pod)] or (pods if is_complete else [])
+    return max(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""), default=None)
+
+
+def _pods_of(job: Mapping[str, Any]) -> Query:
+    """Selects by the Job's uid, because an earlier Job of the same name may have left pods."""
+    labels = job["spec"]["selector"]["matchLabels"]
+    return {"labelSelector": ",".join(f"{name}={value}" for name, value in labels.items())}
+
+
+def _good(reply: Reply) -> Any:
+    """Treats every error as temporary. Even a missing permission may be granted again."""
+    if not reply.is_ok:
+        raise EngineAway(f"Kubernetes answered {reply.status}: {reply.message}")
+    return reply.body

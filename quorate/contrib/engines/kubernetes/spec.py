@@ -1,0 +1,140 @@
+"""The payload of the task `kubernetes`, and the Job manifest that is built from it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from ....wire.parsing.sizes import parse_size
+from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
+
+SHELL = ["/bin/sh", "-c"]
+MAIN = "main"  # The container whose log and exit code belong to the job.
+KEPT_SECONDS = 86_400  # How long Kubernetes keeps a finished Job that no worker removes.
+KEPT_SECONDS_MIN = 600  # The worker needs the finished pod to read the result from its log.
+LABELS = {"app.kubernetes.io/managed-by": "quorate"}
+# One pod runs once. Quorate handles retries.
+OURS = {"backoffLimit": 0, "completions": 1, "parallelism": 1, "suspend": False}
+
+
+class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
+    """`command` is a shell line, or a list of arguments for the image's entrypoint. `cpu` is a
+    number of cores, and `memory` a number of bytes or a size such as "2GB". `manifest` is merged
+    into the Job; lists of named items are merged by name. `quorate.attach()` gives the program
+    `payload`."""
+
+    image: Annotated[str, Meta(min_length=1, max_length=500)]
+    command: str | list[str] | None = None
+    entrypoint: str | list[str] | None = None
+    env: dict[str, str] = {}
+    cpu: Annotated[float, Meta(gt=0)] | None = None
+    memory: int | str | None = None
+    gpus: Annotated[int, Meta(ge=1)] | None = None
+    service_account: str = ""
+    node_selector: dict[str, str] = {}
+    manifest: dict[str, Any] = {}
+    start_seconds: Annotated[float, Meta(gt=0)] = 600.0  # The time limit for starting the pod.
+    stop_seconds: Annotated[float, Meta(ge=0, le=GRACE_SECONDS_MAX)] = GRACE_SECONDS
+    payload: Any = None
+    job: Any = None  # The cluster adds it to a job that follows another job.
+
+    def __post_init__(self) -> None:
+        if self.memory is not None and round(parse_size(str(self.memory))) < 1:
+            raise ValueError("memory must be a positive size, such as 512MB")
+        told = merged(_job(self, "name", {}), self.manifest)
+        spec = told["spec"] if isinstance(told["spec"], dict) else {}
+        if changed := [name for name, value in OURS.items() if spec.get(name, value) != value]:
+            raise ValueError(
+                f"manifest must not change spec.{changed[0]}, because each attempt is one pod that "
+                "Quorate starts. Use the job's max_retries to repeat it."
+            )
+
+
+def manifest_of(
+    asked: KubernetesPayload, name: str, environment: Mapping[str, str]
+) -> dict[str, Any]:
+    """Builds the Job."""
+    made: dict[str, Any] = merged(_job(asked, name, environment), asked.manifest)
+    made["metadata"]["name"] = name
+    made["metadata"]["labels"] |= LABELS
+    kept = made["spec"].get("ttlSecondsAfterFinished")
+    if isinstance(kept, int) and kept < KEPT_SECONDS_MIN:
+        made["spec"]["ttlSecondsAfterFinished"] = KEPT_SECONDS_MIN
+    return made
+
+
+def _job(asked: KubernetesPayload, name: str, environment: Mapping[str, str]) -> dict[str, Any]:
+    labels = {**LABELS, "quorate.job": environment.get("QUORATE_JOB_ID", "")}
+    pod: dict[str, Any] = {
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": round(asked.stop_seconds),
+        "containers": [_container(asked, environment)],
+    }
+    if asked.service_account:
+        pod["serviceAccountName"] = asked.service_account
+    if asked.node_selector:
+        pod["nodeSelector"] = asked.node_selector
+    return {
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": {
+            "name": name,
+            "labels": labels,
+            "annotations": {"quorate.task": environment.get("QUORATE_TASK", "")},
+        },
+        "spec": {
+            **OURS,
+            "ttlSecondsAfterFinished": KEPT_SECONDS,
+            "template": {"metadata": {"labels": labels}, "spec": pod},
+        },
+    }
+
+
+def _container(asked: KubernetesPayload, environment: Mapping[str, str]) -> dict[str, Any]:
+    command, entrypoint = asked.command, asked.entrypoint
+    if isinstance(command, str):
+        command, entrypoint = [command], entrypoint or SHELL
+    variables = {**environment, **asked.env}
+    env = [{"name": n, "value": _literal(v)} for n, v in variables.items()]
+    made: dict[str, Any] = {"name": MAIN, "image": asked.image, "env": env}
+    if command is not None:
+        made["args"] = [_literal(each) for each in command]
+    if entrypoint is not None:
+        words = [entrypoint] if isinstance(entrypoint, str) else entrypoint
+        made["command"] = [_literal(each) for each in words]
+    wanted: dict[str, str | int] = {}
+    if asked.cpu is not None:
+        wanted["cpu"] = f"{round(asked.cpu * 1000)}m"
+    limits: dict[str, str | int] = {}
+    if asked.memory is not None:
+        wanted["memory"] = limits["memory"] = round(parse_size(str(asked.memory)))
+    if asked.gpus is not None:
+        limits["nvidia.com/gpu"] = asked.gpus
+    if wanted or limits:
+        made["resources"] = {"requests": wanted, "limits": limits}
+    return made
+
+
+def _literal(text: str) -> str:
+    """Escapes a value: Kubernetes expands `$(NAME)` and reduces every `$$` to `$`."""
+    return text.replace("$", "$$")
+
+
+def merged(base: Any, over: Any) -> Any:
+    """Values of `over` win, and null removes a field."""
+    if isinstance(base, dict) and isinstance(over, dict):
+        both = {name: merged(base.get(name), value) for name, value in over.items()}
+        return {name: value for name, value in {**base, **both}.items() if value is not None}
+    if isinstance(base, list) and isinstance(over, list) and _have_names(base + over):
+        items = {item["name"]: item for item in base}
+        for item in over:
+            items[item["name"]] = merged(items.get(item["name"]), item)
+        return [*items.values()]
+    return over
+
+
+def _have_names(items: list[Any]) -> bool:
+    return all(isinstance(item, dict) and "name" in item for item in items)

@@ -1,0 +1,304 @@
+"""APScheduler 3 jobs, from a scheduler object, a job store table or the file of `export_jobs`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from ...application.annotations import header_of
+from ...application.tasks import Task
+from ...clients.durations import to_rfc3339
+from ...wire.parsing.timing.fields import DAY, HOUR, MINUTE, MONTH, SECOND
+from . import pickled
+from .cron_lines import Field, expand, spelled
+from .documents import json_documents, line_of
+from .planned import (
+    SWITCHED_OFF,
+    UNANCHORED,
+    WEEK_SECONDS,
+    CannotCarry,
+    Entry,
+    Planned,
+    Refused,
+    in_zone,
+    interval,
+)
+from .python_values import (
+    fields,
+    has_dates,
+    kind,
+    made,
+    moment,
+    moment_span,
+    of_json,
+    plain,
+    required_zone,
+)
+
+DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
+TOLD = "runs the task that is named after the function: decorate the function with @app.task()"
+TIMES = ("second", "minute", "hour", "day", "month", "day_of_week", "year")
+PLACES = {"second": SECOND, "minute": MINUTE, "hour": HOUR, "day": DAY, "month": MONTH}
+_UNNAMED = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated
+
+
+def from_scheduler(scheduler: Any) -> list[Entry]:
+    """The jobs of a scheduler in this process: `quorate schedules import module:scheduler`."""
+    return _entries([{**_state(job, scheduler), "live": job.func} for job in scheduler.get_jobs()])
+
+
+def _state(job: Any, scheduler: Any) -> dict[str, Any]:
+    """The job in its stored form. Until its scheduler starts, it lacks defaults and a next run."""
+    names = ("id", "trigger", "args", "kwargs", "misfire_grace_time", "coalesce", "max_instances")
+    function = job.func_ref or f"{job.func.__module__}:{job.func.__name__}"
+    task = None
+    if isinstance(job.func, Task):  # The function is already a Quorate task.
+        task, function = job.func.name, f"{job.func.function.__module__}:{job.func.__name__}"
+    defaults = getattr(scheduler, "_job_defaults", {})
+    found = {name: getattr(job, name, defaults.get(name)) for name in names}
+    return {
+        **found,
+        "task": task,
+        "func": function,
+        "next_run_time": getattr(job, "next_run_time", ...),
+    }
+
+
+def read_export(text: str) -> list[Entry]:
+    """The file that `scheduler.export_jobs(path)` writes."""
+    return _entries(json_documents(text, of_json)[0].value["jobs"])
+
+
+def read_rows(states: Iterable[bytes]) -> list[Entry]:
+    """The column `job_state` of a job store. Its pickles are read as data, and never executed."""
+    return _entries([pickled.read(state) for state in states])
+
+
+def _entries(states: Sequence[Mapping[str, Any]]) -> list[Entry]:
+    functions: dict[str, set[str]] = {}
+    for state in states:
+        functions.setdefault(_task(state), set()).add(str(state["func"]))
+    return [_entry(state, functions[_task(state)]) for state in states]
+
+
+def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
+    """`namesakes` are all functions that would get the same task name as this job's function."""
+    name, line = str(state["id"]), line_of(state)
+    name, text = "" if _UNNAMED.fullmatch(name) else name, str(state["func"])
+    try:
+        text += f" {_shown(state['trigger'])}"
+        if len(namesakes) > 1:
+            raise CannotCarry(
+                f"{' and '.join(sorted(namesakes))} would both be the task {_task(state)}: give "
+                "each @app.task(name=...), and import from the program (module:scheduler)"
+            )
+        body = _body(state, state.get("live"))
+        return Planned(line=line, text=text, name=name, body=body, told=_notes(state, body))
+    except (CannotCarry, KeyError, TypeError, ValueError) as error:
+        return Refused(line=line, text=text, name=name or str(state["func"]), why=str(error))
+
+
+def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
+    notes = [TOLD]
+    if "every_seconds" in body and "anchor" not in body:
+        notes.append(UNANCHORED)
+    if (instances := state.get("max_instances") or 1) > 1:
+        notes.append(f"any number of runs may overlap, not only max_instances={instances}")
+    if has_dates([state.get("args"), state.get("kwargs")]):
+        notes.append("dates in the arguments are strings unless the parameter is annotated")
+    if "live" not in state and len(state.get("kwargs") or ()) == 1:
+        notes.append(
+            "a task with only one parameter receives the whole payload, here a dictionary: if the "
+            "function has one parameter, import from the program (module:scheduler)"
+        )
+    return notes
+
+
+def _shown(trigger: Any) -> str:
+    """The trigger as its author wrote it."""
+    state = fields(trigger)
+    if kind(trigger) == "CronTrigger":
+        given = [f"{each['name']}={_written(each)}" for each in map(fields, state["fields"])]
+        return f"cron {' '.join(each for each in given if not each.endswith('=*'))}"
+    when = moment_span(state.get("interval")) or moment(state.get("run_date"))
+    return f"{kind(trigger)} {when or ''}".strip()
+
+
+def _task(state: Mapping[str, Any]) -> str:
+    return state.get("task") or str(state["func"]).rpartition(":")[2].rpartition(".")[2]
+
+
+def _body(state: Mapping[str, Any], function: Callable[..., Any] | None) -> dict[str, Any]:
+    is_new = function is not None
+    body: dict[str, Any] = {
+        "name": _task(state), **_timing(state["trigger"], is_new=is_new), "max_retries": 0,
+        "timeout_seconds": WEEK_SECONDS,
+        "overlap": "skip" if state.get("max_instances", 1) == 1 else "allow_all",
+        "catchup": "one" if state.get("coalesce", True) else "all",
+    }  # fmt: skip
+    if grace := state.get("misfire_grace_time"):
+        body["catchup_window_seconds"] = float(grace)
+    if state.get("next_run_time") is None:
+        body |= SWITCHED_OFF
+    args, named = state.get("args") or (), state.get("kwargs") or {}
+    if args or named:
+        body["payload"] = _payload(args, named, function)
+    return body
+
+
+def _payload(
+    args: Sequence[Any], named: Mapping[str, Any], function: Callable[..., Any] | None
+) -> Any:
+    """A task with one parameter receives the whole payload. Several parameters get its fields."""
+    if isinstance(function, Task):
+        return plain(function.signature().split(args, named, function.name)[0], "an argument")
+    if function is not None:
+        signature = header_of(function)
+        named, count = signature.bind(*args, **named).arguments, len(signature.parameters)
+        args = [next(iter(named.values()))] if count == 1 else []
+    if args and (named or len(args) > 1) and function is None:
+        raise CannotCarry(
+            f"{len(args)} positional arguments cannot be named without the function: run `quorate "
+            "schedules import module:scheduler`, or pass them as kwargs"
+        )
+    if args:
+        return plain(args[0], "an argument")
+    return {name: plain(value, name) for name, value in named.items()}
+
+
+def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
+    """`is_new`: the trigger was created just now, when this process imported the program."""
+    state, name = fields(trigger), kind(trigger)
+    found: dict[str, Any] = {}
+    if name == "DateTrigger":
+        return {"at": [to_rfc3339(_moment(state["run_date"]))]}
+    if name == "CronTrigger":
+        zone = required_zone(state["timezone"])
+        found = in_zone(_line(state["fields"]), zone, gap="shift", overlap="both")
+    elif name == "IntervalTrigger":
+        span = moment_span(state["interval"]) or timedelta()
+        found = {"every_seconds": span.total_seconds()}
+        if state.get("start_date") and _moment(state["start_date"]).microsecond:
+            # APScheduler derived this start from the clock. Only a stored one gives the phase.
+            fired_at = None if is_new else _moment(state["start_date"])
+            found = interval(span.total_seconds(), fired_at)
+            return _bounded(found, {**state, "start_date": None})
+        if state.get("start_date"):
+            found["anchor"] = to_rfc3339(_moment(state["start_date"]))
+    elif name == "OrTrigger":
+        found = _any_of(state["triggers"], is_new)
+    else:
+        raise CannotCarry(
+            f"{name} has no equivalent: use a CronTrigger, or an OrTrigger of several"
+        )
+    return _bounded(found, state)
+
+
+def _bounded(found: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
+    if state.get("start_date"):
+        found["start_at"] = to_rfc3339(_moment(state["start_date"]))
+    if state.get("end_date"):  # APScheduler's end is inclusive, and Quorate's is exclusive.
+        found["end_at"] = to_rfc3339(_moment(state["end_date"]) + timedelta(milliseconds=1))
+    if state.get("jitter"):
+        found["jitter_seconds"] = float(state["jitter"])
+    return found
+
+
+def _moment(value: Any) -> Any:
+    found = moment(value)
+    if found is None:
+        raise CannotCarry(f"{value!r} is not a datetime")
+    return found
+
+
+def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
+    """An OrTrigger stores each of its triggers as a class reference and a state."""
+    parts = [_timing(made(*each), is_new=is_new) for each in triggers]
+    zones = {part["timezone"] for part in parts if "timezone" in part}
+    shared: dict[str, Any] = {}
+    for part in parts:
+        if "anchor" in part:
+            part.pop("start_at", None)  # An interval has no runs before its anchor anyway.
+        shared |= {name: part.pop(name) for name in ("timezone", "dst") if name in part}
+        if len(zones) > 1 or part.keys() & {"start_at", "end_at", "jitter_seconds", "any_of"}:
+            raise CannotCarry(
+                "its triggers are nested, or have their own time zones, start, end or jitter: make "
+                "a separate job for each trigger"
+            )
+    return {"any_of": parts, **shared}
+
+
+def _line(written: Sequence[Any]) -> str:
+    """The cron expression. In APScheduler all fields must match, hence the plus sign."""
+    given = {each["name"]: each["expressions"] for each in map(fields, written)}
+    if _texts(given["week"]) != ["*"]:
+        raise CannotCarry("weeks of the year have no equivalent: use days or months instead")
+    places = [each for each in given["day"] if kind(each) == "WeekdayPositionExpression"]
+    given["day"] = [each for each in given["day"] if each not in places]
+    line = {name: _field(place, _texts(given[name])) for name, place in PLACES.items()}
+    line |= {
+        "year": ",".join(_texts(given["year"])),
+        "day_of_week": _weekdays(given["day_of_week"]),
+    }
+    if places and line["day_of_week"] != "*":
+        raise CannotCarry("both `day` and `day_of_week` name weekdays: use only one of them")
+    if places:
+        # These are alternatives to the other days, so the day field must not start with a star.
+        line["day_of_week"] = ",".join(_place(fields(each)) for each in places)
+        line["day"] = line["day"].replace("*", "1-31") if given["day"] else "*"
+    elif line["day_of_week"] != "*" and line["day"] != "*":
+        line["day_of_week"] = f"+{line['day_of_week']}"
+    if line["year"] == "*":
+        del line["year"]
+        if line["second"] == "0":
+            del line["second"]
+    return " ".join(line[name] for name in TIMES if name in line)
+
+
+def _field(place: int, terms: Sequence[str]) -> str:
+    numeric = ",".join(term for term in terms if term != "L")
+    found = [spelled(place, Field(numeric, expand(place, numeric)))] if numeric else []
+    return ",".join([*found, *(["L"] if "L" in terms else [])])
+
+
+def _written(field: Mapping[str, Any]) -> str:
+    return ",".join(
+        _place(fields(each)) if kind(each) == "WeekdayPositionExpression" else _texts([each])[0]
+        for each in field["expressions"]
+    )
+
+
+def _texts(expressions: Sequence[Any]) -> list[str]:
+    return [_text(each) for each in expressions]
+
+
+def _text(expression: Any) -> str:
+    state = fields(expression)
+    if kind(expression) == "LastDayOfMonthExpression":
+        return "L"
+    first, last, step = state.get("first"), state.get("last"), state.get("step")
+    text = "*" if first is None else str(first)
+    if first is not None and last is not None and (last != first or step):
+        text += f"-{last}"
+    return f"{text}/{step}" if step else text
+
+
+def _weekdays(expressions: Sequence[Any]) -> str:
+    """The weekdays by name, because APScheduler counts from Monday and cron from Sunday."""
+    found: set[int] = set()
+    for each in map(fields, expressions):
+        first, last, step = each.get("first"), each.get("last"), each.get("step")
+        if first is None and not step:
+            return "*"
+        if last is None:
+            last = 6 if step or first is None else first
+        found |= set(range(first or 0, last + 1, step or 1))
+    return ",".join(DAYS[day] for day in sorted(found))
+
+
+def _place(state: Mapping[str, Any]) -> str:
+    """`2nd fri` is fri#2, and `last fri` fri#L."""
+    number = "L" if state["option_num"] == 5 else state["option_num"] + 1
+    return f"{DAYS[state['weekday']]}#{number}"

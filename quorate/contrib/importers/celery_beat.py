@@ -1,0 +1,296 @@
+"""Schedules of Celery beat: an app's `beat_schedule`, beat's own file, and django-celery-beat.
+
+The tasks keep their names, and the payload has the arguments in the form of `quorate.celery`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...clients.durations import to_rfc3339
+from ...wire.parsing.timing.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
+from . import pickled
+from .cron_lines import Field, cron_line, expand
+from .documents import line_of
+from .planned import (
+    SWITCHED_OFF,
+    UNANCHORED,
+    WEEK_SECONDS,
+    CannotCarry,
+    Entry,
+    Planned,
+    Refused,
+    about,
+    in_zone,
+    interval,
+)
+from .python_values import has_dates, kind, moment, moment_span, plain, zone_name
+
+SECONDS = {
+    "days": 86_400.0, "hours": 3_600.0, "minutes": 60.0, "seconds": 1.0, "microseconds": 1e-6,
+}  # fmt: skip
+MODELS = "django_celery_beat."
+Tables = Mapping[str, Mapping[Any, Mapping[str, Any]]]
+# The attributes of a `crontab`, which are also the columns of django-celery-beat, in cron's order.
+CRON_FIELDS = {
+    MINUTE: "minute", HOUR: "hour", DAY: "day_of_month", MONTH: "month_of_year",
+    WEEKDAY: "day_of_week",
+}  # fmt: skip
+CLEANUP = "celery.backend_cleanup"
+DEFAULT_QUEUE = "celery"
+
+
+def from_app(app: Any) -> list[Entry]:
+    """The `beat_schedule` of an application in this process."""
+    # Beat does both at its start. Task modules and signal receivers may add periodic tasks.
+    app.loader.import_default_modules()
+    app.finalize()
+    timezone = zone_name(app.timezone)
+    entries: list[Entry] = []
+    for name, each in (app.conf.beat_schedule or {}).items():
+        task, schedule = str(each.get("task") or ""), each.get("schedule")
+        if problem := _problem(task, schedule, timezone):
+            entries.append(Refused(text=task, name=str(name), why=problem))
+        else:
+            more = {**each, "options": _routed(app, task, each)}
+            entries.append(_entry(str(name), task, schedule, more, timezone or "UTC"))
+    return entries
+
+
+def _problem(task: str, schedule: Any, timezone: str | None) -> str:
+    if not task or schedule is None:
+        return "the entry needs both `task` and `schedule`"
+    if kind(schedule) == "crontab" and getattr(schedule, "nowfun", None):
+        return "the crontab has its own clock (nowfun): remove it, and set the app's `timezone`"
+    if kind(schedule) == "crontab" and timezone is None:
+        return "the app's time zone has no name: set `timezone`, for example to 'Europe/Berlin'"
+    return ""
+
+
+def _routed(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+    """The entry's options, with the queue that the task or `task_routes` selects."""
+    options = dict(entry.get("options") or {})
+    if not options.get("queue"):
+        queue = getattr(app.tasks.get(task), "queue", None)
+        if not queue:
+            arguments = entry.get("args") or (), entry.get("kwargs") or {}
+            queue = app.amqp.router.route({}, task, *arguments).get("queue")
+        name = getattr(queue, "name", queue)
+        options["queue"] = None if name == DEFAULT_QUEUE else name
+    return options
+
+
+def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Entry]:
+    """The file `celerybeat-schedule`. Its pickles are read as data, and never executed. `timezone`
+    applies if the file names none."""
+    if b"tz" in stored:
+        timezone = zone_name(pickled.read(stored[b"tz"])) or timezone
+    entries = []
+    for name, made in pickled.read(stored[b"entries"]).items():
+        _, task, last_run_at, _, schedule, args, kwargs, options = made.args
+        more = {"args": args, "kwargs": kwargs, "options": options, "last_run_at": last_run_at}
+        entries.append(_entry(str(name), str(task), schedule, more, timezone))
+    return [each for each in entries if each.name != CLEANUP]
+
+
+def read_models(tables: Tables, timezone: str) -> list[Entry]:
+    """The tables of django-celery-beat, as rows by table name and primary key."""
+    entries: list[Entry] = []
+    for row in tables.get("periodictask", {}).values():
+        name, task = str(row["name"]), str(row["task"])
+        if task == CLEANUP:
+            continue
+        try:
+            entry = _entry(name, task, _model_of(row, tables), _call_of(row), timezone)
+            entry = _with_model(entry, row) if isinstance(entry, Planned) else entry
+        except ValueError as error:
+            entry = Refused(text=task, name=name, why=str(error))
+        entries.append(replace(entry, line=line_of(row)))
+    return entries
+
+
+def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
+    """The columns of a periodic task in the form of a `beat_schedule` entry."""
+    decoded = {}
+    for name in ("args", "kwargs", "headers"):
+        try:
+            decoded[name] = json.loads(row.get(name) or "null") or None
+        except ValueError as error:
+            raise CannotCarry(f"`{name}` is not valid JSON: {error}") from None
+    options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
+    options |= {"expires": row.get("expire_seconds"), "priority": row.get("priority")}
+    options["headers"] = decoded.pop("headers")
+    last = row.get("last_run_at") or row.get("start_time")
+    return {**decoded, "options": options, "last_run_at": _instant(last) if last else None}
+
+
+def tables_of_fixture(rows: Sequence[Mapping[str, Any]]) -> dict[str, dict[Any, dict[str, Any]]]:
+    """Reads the output of `manage.py dumpdata django_celery_beat`."""
+    tables: dict[str, dict[Any, dict[str, Any]]] = {}
+    for row in rows:
+        if str(row["model"]).startswith(MODELS):
+            name = row["model"].removeprefix(MODELS)
+            tables.setdefault(name, {})[row.get("pk")] = row["fields"]
+    return tables
+
+
+def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
+    """The schedule row that a periodic task refers to, with its kind."""
+    for name in ("crontab", "interval", "clocked", "solar"):
+        key = row.get(name, row.get(f"{name}_id"))
+        if key is not None:
+            found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
+            if found is None:
+                raise CannotCarry(
+                    f"its {name} schedule {key} is missing: export all of django_celery_beat"
+                )
+            return {"kind": name, **found}
+    return {"kind": "none"}
+
+
+def _with_model(entry: Planned, row: Mapping[str, Any]) -> Planned:
+    body = dict(entry.body)
+    if not row.get("enabled", True):
+        body |= SWITCHED_OFF
+    if row.get("one_off"):
+        body["max_executions"] = 1
+    for name, field in (("start_at", "start_time"), ("end_at", "expires")):
+        if row.get(field):
+            body[name] = to_rfc3339(_instant(row[field]))
+    body["tags"] = about(str(row.get("description") or ""))
+    return replace(entry, body=body)
+
+
+def _entry(
+    name: str, task: str, schedule: Any, more: Mapping[str, Any], timezone: str
+) -> Planned | Refused:
+    text = task
+    try:
+        fired_at = moment(more.get("last_run_at"))
+        when = _timing(schedule, timezone, fired_at, is_relative=bool(more.get("relative")))
+        text += f" {when.get('schedule') or when.get('every_seconds') or when.get('at')}"
+        args = plain(more.get("args") or [], "an argument")
+        named = plain(more.get("kwargs") or {}, "an argument")
+        body: dict[str, Any] = {
+            "name": task, "payload": {"args": args, "kwargs": named}, **when, "max_retries": 0,
+            "overlap": "allow_all", "catchup": "one", "timeout_seconds": WEEK_SECONDS,
+        }  # fmt: skip
+        told = ["tasks keep their names: import Celery from quorate.celery where they are defined"]
+        if "every_seconds" in when and "anchor" not in when:
+            told.append(UNANCHORED)
+        if has_dates([more.get("args"), more.get("kwargs")]):
+            told.append("dates in the arguments reach the task as ISO 8601 strings")
+        _add_options(body, more.get("options") or {}, told)
+        return Planned(text=text, name=name, body=body, told=told)
+    except (CannotCarry, KeyError, TypeError, ValueError) as error:
+        return Refused(text=text, name=name, why=str(error))
+
+
+def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[str]) -> None:
+    for name in ("countdown", "eta"):
+        if options.get(name):
+            raise CannotCarry(f"the option {name} delays each run: put the delay into the schedule")
+    if queue := options.get("queue"):
+        body["queue"] = str(getattr(queue, "name", queue))
+    expires = moment_span(options.get("expires"))
+    if expires:
+        body["queue_timeout_seconds"] = expires.total_seconds()
+    known = ("queue", "expires") if expires else ("queue",)
+    if dropped := [
+        name for name, value in options.items() if value is not None and name not in known
+    ]:
+        told.append(f"these options are dropped: {', '.join(dropped)}")
+
+
+def _timing(
+    schedule: Any, timezone: str, fired_at: datetime | None = None, *, is_relative: bool = False
+) -> dict[str, Any]:
+    is_pickled = isinstance(schedule, pickled.Made)
+    if isinstance(schedule, Mapping):
+        return _timing_of_model(schedule, timezone, fired_at)
+    if kind(schedule) == "crontab":
+        if is_pickled:
+            minute, hour, weekday, day, month = schedule.args
+        else:
+            _, (minute, hour, weekday, day, month), *_ = schedule.__reduce__()
+        fields = []
+        for (place, name), written in zip(
+            CRON_FIELDS.items(), (minute, hour, day, month, weekday), strict=True
+        ):
+            # A live crontab has already expanded its fields, and may have consumed a generator.
+            selected = getattr(schedule, name, None)
+            fields.append(Field(_text(written), selected) if selected else _field(place, written))
+        return _cron(fields, timezone)
+    every = schedule
+    if kind(schedule) == "schedule":
+        every, is_relative = (
+            schedule.args[:2] if is_pickled else (schedule.run_every, schedule.relative)
+        )
+    if span := moment_span(every):
+        return (
+            _relative(span, timezone) if is_relative else interval(span.total_seconds(), fired_at)
+        )
+    raise CannotCarry(
+        f"a {kind(schedule)} schedule has no equivalent: use a crontab or an interval, or submit "
+        "the job from another task"
+    )
+
+
+def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
+    """With `relative`, Celery rounds each run down to the interval's largest unit."""
+    units = (timedelta(days=1), timedelta(hours=1), timedelta(minutes=1))
+    unit = next((each for each in units if span >= each), span)
+    if span == units[0]:
+        return in_zone("0 0 * * *", timezone, gap="shift", overlap="first")
+    if span == units[1]:
+        return {"schedule": "0 * * * *", "timezone": timezone}
+    if unit >= units[1] and timezone != "UTC":
+        raise CannotCarry("a `relative` interval of several hours or days is local: use a crontab")
+    return interval((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
+
+
+def _timing_of_model(
+    row: Mapping[str, Any], timezone: str, fired_at: datetime | None
+) -> dict[str, Any]:
+    if row["kind"] == "crontab":
+        fields = [_field(place, row[name]) for place, name in CRON_FIELDS.items()]
+        return _cron(fields, row.get("timezone") or timezone)
+    if row["kind"] == "interval":
+        return interval(row["every"] * SECONDS[row["period"]], fired_at)
+    if row["kind"] == "clocked":
+        return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
+    raise CannotCarry("it follows the sun or has no schedule: give it a crontab or an interval")
+
+
+def _instant(value: Any) -> datetime:
+    """Django stores a datetime without a time zone as UTC."""
+    found = value if isinstance(value, datetime) else datetime.fromisoformat(str(value))
+    return found if found.tzinfo else found.replace(tzinfo=UTC)
+
+
+def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
+    """In Celery all five fields must match."""
+    return in_zone(cron_line(fields, both_days=True), timezone, gap="shift", overlap="first")
+
+
+def _text(value: Any) -> str:
+    """The spelling of a field that is a string or a number. Other values have none."""
+    return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
+
+
+def _field(place: int, value: Any) -> Field:
+    if text := _text(value):
+        return Field(text, expand(place, text, wraps=True))
+    if isinstance(value, pickled.Made) and kind(value) in ("range", "xrange"):
+        value = range(*value.args)[:100]  # No field has more values than this.
+    elif isinstance(value, pickled.Made) and kind(value) in ("set", "frozenset"):
+        (value,) = value.args
+    if not isinstance(value, list | tuple | set | frozenset | range):
+        raise CannotCarry(f"a crontab field is a {kind(value)}: write it as a string or a list")
+    return Field("", expand(place, ",".join(map(str, value))))

@@ -1,0 +1,118 @@
+"""Translates cron fields of other schedulers into Quorate's cron expressions.
+
+Cron dialects share a syntax but differ in meaning, above all in how day of month and day of week
+combine. Each reader therefore expands its fields by the rules of its own source, and `cron_line`
+writes an expression that selects exactly those values.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from itertools import groupby
+from typing import NamedTuple
+
+from ...wire.parsing.timing.errors import TimingError
+from ...wire.parsing.timing.fields import DAY, FIELDS, LIMITS, MONTH, WEEKDAY, values
+from .planned import CannotCarry
+
+_NAMES = {
+    MONTH: (
+        *("january", "february", "march", "april", "may", "june", "july", "august", "september"),
+        *("october", "november", "december"),
+    ),
+    WEEKDAY: ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"),
+}
+_TERM = re.compile(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", re.ASCII)
+
+
+class Field(NamedTuple):
+    """`text` is the source's spelling, and `selected` the values that it selects in the source."""
+
+    text: str
+    selected: Collection[int]
+
+
+class BackwardRange(CannotCarry):
+    """A range such as `22-2`, in a dialect whose ranges do not wrap around."""
+
+
+def field_name(place: int) -> str:
+    return FIELDS[place].partition(" (")[0]
+
+
+def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = False) -> set[int]:
+    """The values that a list of `*`, `a`, `a-b` and `/step` terms selects. `wraps`: a range may run
+    past the end of the field. `has_day_7`: Sunday is also 7. Raises CannotCarry."""
+    low, high = LIMITS[place]
+    if place == WEEKDAY and has_day_7:
+        high = 7
+    found: set[int] = set()
+    for term in text.split(","):
+        match = _TERM.fullmatch(term)
+        if match is None or (match[3] and not int(match[3])):
+            raise CannotCarry(f"{text!r} is not a valid {field_name(place)}")
+        first = _number(place, match[1], high) if match[1] else low
+        is_open = not match[1] or match[3]
+        last = _number(place, match[2], high) if match[2] else high if is_open else first
+        if first > last and not wraps:
+            raise BackwardRange(
+                f"the {field_name(place)} range {term!r} runs backwards, which the source does not "
+                f"read as wrapping around: write {first}-{high},{low}-{last}"
+            )
+        cycle = range(first, last + 1)
+        span = [*cycle] if cycle else [*range(first, high + 1), *range(low, last + 1)]
+        found.update(span[:: int(match[3] or 1)])
+    return {each % 7 for each in found} if place == WEEKDAY else found
+
+
+def _number(place: int, word: str, high: int) -> int:
+    low = LIMITS[place][0]
+    for number, name in enumerate(_NAMES.get(place, ()), low):
+        if len(word) >= 3 and name.startswith(word.lower()):
+            return number
+    if word.isdecimal() and low <= int(word) <= high:
+        return int(word)
+    raise CannotCarry(f"{word!r} is not a valid {field_name(place)}: use {low} to {high}")
+
+
+def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
+    """The expression for five fields, or six with the second first. `both_days`: day of month and
+    day of week must both match; otherwise one of them is enough."""
+    given = [*fields]
+    by_place = dict(enumerate(given, 6 - len(given)))
+    texts = {place: spelled(place, field) for place, field in by_place.items()}
+    # Quorate requires both days if one of them starts with a star, or the weekday with a plus.
+    starred = [place for place in (DAY, WEEKDAY) if texts[place].startswith("*")]
+    if both_days and not starred:
+        texts[WEEKDAY] = f"+{texts[WEEKDAY]}"
+    for place in () if both_days else starred:
+        low, high = LIMITS[place]
+        texts[place] = texts[place].replace("*", f"{low}-{high}")
+    return " ".join(texts.values())
+
+
+def spelled(place: int, field: Field) -> str:
+    """The source's spelling if it means the same in Quorate, and otherwise a list of the values."""
+    if not field.selected:
+        raise CannotCarry(f"the {field_name(place)} selects no value, so the schedule never fires")
+    text = re.sub(r"[A-Za-z]{4,}", lambda name: name[0][:3].lower(), field.text)
+    try:
+        if text and set(values(place, text.lower(), "")) == set(field.selected):
+            return text
+    except TimingError:
+        pass
+    return listed(place, field.selected)
+
+
+def listed(place: int, selected: Collection[int]) -> str:
+    """Values as a list with ranges, such as `1-5,9`."""
+    low, high = LIMITS[place]
+    ordered = sorted(set(selected))
+    if ordered == [*range(low, high + 1)]:
+        return "*"
+    runs = (
+        [value for _, value in run]
+        for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])
+    )
+    return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)

@@ -1,0 +1,145 @@
+"""Uniform access to values of Python schedulers: live objects, pickles and JSON exports."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Mapping
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from math import isfinite
+from typing import Any
+
+from ...wire.parsing.timing.zones import zone
+from . import pickled
+from .pickled import Made
+from .planned import CannotCarry
+
+CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apscheduler_pickle__"
+
+
+def of_json(value: Mapping[str, Any]) -> Any:
+    """An `object_hook` that unwraps the objects of `export_jobs`. Raises ValueError."""
+    if PICKLE in value:
+        return pickled.read(b64decode(value[PICKLE]))
+    if CLASS in value:
+        return made(value[CLASS], value.get(STATE))
+    return value
+
+
+def made(reference: str, state: Any) -> Made:
+    """An object of the class at `module:name`."""
+    found = Made(pickled.Named(reference.replace(":", ".")), ())
+    found.state = state
+    return found
+
+
+def kind(value: Any) -> str:
+    """The name of the value's class, without the module."""
+    if isinstance(value, Made):
+        return value.kind.rpartition(".")[2]
+    return type(value).__name__
+
+
+def fields(value: Any) -> dict[str, Any]:
+    """The attributes that the value is pickled with."""
+    if isinstance(value, Made):
+        return value.fields()
+    state = value.__getstate__() if hasattr(value, "__getstate__") else None
+    if isinstance(state, tuple):
+        state = {
+            name: each for part in state if isinstance(part, dict) for name, each in part.items()
+        }
+    return dict(state or getattr(value, "__dict__", {}))
+
+
+def zone_name(value: Any) -> str | None:
+    """The IANA name of a tzinfo, or None if it has none."""
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, Made):
+        if value.kind in ("pytz._UTC", "datetime.timezone"):
+            is_utc = not value.args or moment_span(value.args[0]) == timedelta()
+            return "UTC" if is_utc else None
+        named = value.args[0] if value.args else value.fields().get("key")
+        return named if isinstance(named, str) else None
+    if isinstance(value, tzinfo) and value.utcoffset(None) == timedelta():
+        return "UTC"
+    return getattr(value, "key", None) or getattr(value, "zone", None)
+
+
+def required_zone(value: Any) -> str:
+    name = zone_name(value)
+    if name is None:
+        raise CannotCarry("the trigger's time zone has no name: use one such as Europe/Berlin")
+    return name
+
+
+def moment_span(value: Any) -> timedelta | None:
+    """A timedelta or a number of seconds as a timedelta, and None for other values."""
+    if isinstance(value, Made) and value.kind == "datetime.timedelta":
+        return timedelta(*value.args)
+    if isinstance(value, (int, float)) and not isinstance(value, bool):
+        return timedelta(seconds=value)
+    return value if isinstance(value, timedelta) else None
+
+
+def moment(value: Any) -> datetime | None:
+    """A datetime with its time zone (UTC if it has none), and None for other values."""
+    found = _datetime(value)
+    return found.replace(tzinfo=UTC) if found and found.tzinfo is None else found
+
+
+def _datetime(value: Any) -> datetime | None:
+    if isinstance(value, Made) and value.kind == "datetime.datetime":
+        raw, *rest = value.args
+        return _of_bytes(raw).replace(tzinfo=_tzinfo(rest[0]) if rest else None)
+    return value if isinstance(value, datetime) else None
+
+
+def _tzinfo(value: Any) -> tzinfo:
+    """A pickled time zone. pytz stores the offset that applies to this particular datetime."""
+    maker, args = (value.kind, value.args) if isinstance(value, Made) else ("", ())
+    if maker == "datetime.timezone":
+        return timezone(moment_span(args[0]) or timedelta())
+    if maker == "pytz._p" and len(args) > 1:
+        return timezone(timedelta(seconds=args[1]))
+    if maker == "pytz.FixedOffset":
+        return timezone(timedelta(minutes=args[0]))
+    return zone(required_zone(value)).info
+
+
+def _of_bytes(raw: bytes) -> datetime:
+    """The pickled form of a datetime: year, month, day, hour, minute, second, microseconds."""
+    if len(raw) != 10:
+        raise ValueError("a datetime in the pickle is incomplete")
+    fold = raw[2] > 127
+    micros = int.from_bytes(raw[7:])
+    return datetime(
+        int.from_bytes(raw[:2]), raw[2] & 127, raw[3], raw[4], raw[5], raw[6], micros, fold=fold
+    )
+
+
+def plain(value: Any, what: str) -> Any:
+    """An argument as a JSON value. Raises CannotCarry."""
+    if isinstance(value, float) and not isfinite(value):
+        raise CannotCarry(f"{what} is {value}, which JSON cannot represent: pass a string or None")
+    if value is None or isinstance(value, (str, int, float, bool)):
+        return value
+    if isinstance(value, (list, tuple)):
+        return [plain(each, what) for each in value]
+    if isinstance(value, Mapping):
+        return {str(name): plain(each, what) for name, each in value.items()}
+    if found := _datetime(value):
+        return found.isoformat()
+    if isinstance(value, date):
+        return value.isoformat()
+    raise CannotCarry(
+        f"{what} is a {kind(value)}, but a payload must be JSON: pass an id by which the task can "
+        "load the object"
+    )
+
+
+def has_dates(value: Any) -> bool:
+    """Whether `plain` turns a date in this value into a string."""
+    if isinstance(value, Mapping | list | tuple):
+        return any(map(has_dates, value.values() if isinstance(value, Mapping) else value))
+    return isinstance(value, date) or _datetime(value) is not None

@@ -1,0 +1,60 @@
+"""Which job a line of the log belongs to: for `logging` and for structlog, in tasks of any kind."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Mapping, MutableMapping
+from typing import Any
+
+from ...application.attempts.job_logging import PrintedLines, text_of_event
+from ...application.context import CURRENT, Context
+
+NAMES = ("job_id", "task", "attempt", "queue")
+
+
+def _context() -> Context | None:
+    get_context = CURRENT.get(None)
+    return None if get_context is None else get_context()
+
+
+def _fields(context: Context) -> Mapping[str, Any]:
+    values = (context.job_id, context.name, context.attempt, context.queue)
+    return dict(zip(NAMES, values, strict=True))
+
+
+class JobFields(logging.Filter):
+    """Add it to a handler: each record gets `job_id`, `task`, `attempt` and `queue`, for
+    `%(job_id)s` or for whatever writes JSON. `outside`: what they are where no job runs; None
+    leaves them out."""
+
+    def __init__(self, outside: str | None = "") -> None:
+        super().__init__()
+        self._outside = outside
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Passes every record. What it says of itself stays."""
+        context = _context()
+        if context is not None:
+            fields = _fields(context)
+        elif self._outside is not None:
+            fields = dict.fromkeys(NAMES, self._outside)
+        else:
+            return True
+        for name, value in fields.items():
+            vars(record).setdefault(name, value)
+        return True
+
+
+def job_fields(logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
+    """A processor of structlog, to stand first: the same fields for each event. What does not go
+    through `logging` is kept in the log of the job here."""
+    context = _context()
+    if context is None:
+        return event
+    is_kept = logger is None or isinstance(logger, logging.Logger)
+    if not is_kept and not isinstance(sys.stdout, PrintedLines):
+        context.log(f"{method.upper()} {text_of_event(event)}")
+    for name, value in _fields(context).items():
+        event.setdefault(name, value)
+    return event

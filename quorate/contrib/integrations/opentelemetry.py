@@ -1,0 +1,127 @@
+"""OpenTelemetry: a span of each submission and of each attempt, in one trace, and how long attempts
+take, by the semantic conventions for messaging.
+
+quorate.integrations.opentelemetry.instrument()
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from opentelemetry import metrics, trace
+from opentelemetry.context import Context as Parent
+from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from ... import __version__
+from ...application.context import Context
+from ...application.watchers import Outcome, Watcher, outcome_of, watch
+from ...clients.texts.hidden_records import hide_in_text
+
+if TYPE_CHECKING:
+    from ...application.tasks import Task
+    from ...clients.requests import JobRequest
+
+NAME = "quorate"
+BAD: tuple[Outcome, ...] = ("failed", "retried")
+_propagator = TraceContextTextMapPropagator()
+
+
+def instrument(*, tracer_provider: Any = None, meter_provider: Any = None) -> None:
+    """From now on, for this process. Without providers those count that the program sets, also
+    later."""
+    watch(_OpenTelemetry(tracer_provider, meter_provider), is_first=True)
+
+
+def _parent(traceparent: str) -> Parent:
+    """An empty one begins a trace, whatever runs around the job."""
+    return _propagator.extract({"traceparent": traceparent}, Parent())
+
+
+class _OpenTelemetry(Watcher):
+    def __init__(self, tracer_provider: Any, meter_provider: Any) -> None:
+        self._tracer = trace.get_tracer(NAME, __version__, tracer_provider)
+        self._seconds = metrics.get_meter(NAME, __version__, meter_provider).create_histogram(
+            "messaging.process.duration",
+            unit="s",
+            description="How long attempts of jobs take.",
+            explicit_bucket_boundaries_advisory=[
+                0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 300, 1800,
+            ],
+        )  # fmt: skip
+
+    def traceparent(self) -> str:
+        carrier: dict[str, str] = {}
+        _propagator.inject(carrier)
+        return carrier.get("traceparent", "")
+
+    @contextmanager
+    def submitting(self, requests: Sequence[JobRequest]) -> Iterator[None]:
+        names = list(dict.fromkeys(request.name for request in requests))
+        about: dict[str, Any] = {
+            "messaging.system": NAME,
+            "messaging.operation.name": "send",
+            "messaging.operation.type": "send",
+            "messaging.destination.name": (requests[0].queue or "default") if requests else "",
+            "quorate.task": names[0] if len(names) == 1 else names,
+        }
+        if len(requests) > 1:
+            about["messaging.batch.message_count"] = len(requests)
+        name = f"send {names[0]}" if len(names) == 1 else "send"
+        with self._tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=about):
+            yield
+
+    @contextmanager
+    def running(self, context: Context, task: Task[Any]) -> Iterator[None]:
+        about = {
+            "messaging.system": NAME,
+            "messaging.operation.name": "process",
+            "messaging.operation.type": "process",
+            "messaging.destination.name": context.queue,
+            "messaging.message.id": context.job_id,
+            "quorate.task": context.name,
+            "quorate.attempt": context.attempt,
+        }
+        links = []
+        if context.origin and context.traceparent != context.origin:  # the cluster sends a trace
+            own = trace.get_current_span(_parent(context.traceparent)).get_span_context()
+            links.append(Link(own))
+        with self._tracer.start_as_current_span(
+            f"process {context.name}",
+            _parent(context.origin or context.traceparent),
+            SpanKind.CONSUMER,
+            about,
+            links,
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as span:
+            try:
+                yield
+            except BaseException as error:
+                outcome = outcome_of(context, error, task)
+                span.set_attribute("quorate.outcome", outcome)
+                if outcome in BAD:
+                    _record(span, error)
+                raise
+
+    def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
+        about = {
+            "messaging.system": NAME,
+            "messaging.operation.name": "process",
+            "messaging.destination.name": queue,
+            "quorate.task": name,
+            "quorate.outcome": outcome,
+        }
+        self._seconds.record(seconds, about)
+
+
+def _record(span: Span, error: BaseException) -> None:
+    """Without the secrets that jobs were given."""
+    text = hide_in_text(str(error))
+    trace_text = hide_in_text("".join(traceback.format_exception(error)))
+    span.record_exception(error, {"exception.message": text, "exception.stacktrace": trace_text})
+    span.set_attribute("error.type", type(error).__qualname__)
+    span.set_status(Status(StatusCode.ERROR, text))

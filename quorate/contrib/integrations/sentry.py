@@ -1,0 +1,182 @@
+"""Sentry hears of jobs that fail, with their task, id, attempt and queue as tags, and gets a span
+of each attempt in the trace of the request that submitted it.
+
+sentry_sdk.init(..., integrations=[QuorateIntegration()])
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import sentry_sdk
+from sentry_sdk.integrations import DidNotEnable, Integration
+from sentry_sdk.scope import add_global_event_processor
+from sentry_sdk.utils import event_from_exception
+
+from ...application.attempts import failures
+from ...application.context import Context
+from ...application.watchers import Outcome, Watcher, outcome_of, watch
+from ...clients.texts.hidden_records import hide_in
+
+if TYPE_CHECKING:
+    from ...application.tasks import Task
+    from ...clients.requests import JobRequest
+
+ORIGIN = "auto.queue.quorate"
+RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
+# By what Sentry has decided; the last one leaves it to the worker.
+FLAGS = {"1": "01", "0": "00", "": "02"}
+
+
+class QuorateIntegration(Integration):
+    """`retried`: each failed attempt is an issue, not only the one after which nothing is tried any
+    more."""
+
+    identifier = "quorate"
+
+    def __init__(self, *, retried: bool = False) -> None:
+        self.retried = retried
+
+    @staticmethod
+    def setup_once() -> None:
+        """Called by Sentry."""
+        if RELEASE < (2, 35):
+            raise DidNotEnable("QuorateIntegration needs sentry-sdk 2.35 or newer")
+        add_global_event_processor(_without_logged_failure)
+        watch(_Sentry())
+
+
+def _integration() -> QuorateIntegration | None:
+    found: QuorateIntegration | None = sentry_sdk.get_client().get_integration(QuorateIntegration)
+    return found
+
+
+class _Sentry(Watcher):
+    def traceparent(self) -> str:
+        """In the form of W3C: Sentry's own lacks the version, and may lack the last field."""
+        if _integration() is None or not (text := sentry_sdk.get_traceparent()):
+            return ""
+        trace_id, span_id, sampled = (*text.split("-"), "")[:3]
+        return f"00-{trace_id}-{span_id}-{FLAGS[sampled]}"
+
+    @contextmanager
+    def submitting(self, requests: Sequence[JobRequest]) -> Iterator[None]:
+        """Part of what is traced; by itself a submission is no trace."""
+        if _integration() is None or sentry_sdk.get_current_span() is None:
+            yield
+            return
+        names = ", ".join(dict.fromkeys(request.name for request in requests))
+        about = {"messaging.destination.name": requests[0].queue or "default" if requests else ""}
+        with _span("queue.publish", names[:200], about):
+            yield
+
+    @contextmanager
+    def running(self, context: Context, task: Task[Any]) -> Iterator[None]:
+        integration = _integration()
+        if integration is None:
+            yield
+            return
+        with _scope(context):
+            about = {
+                "messaging.message.id": context.job_id,
+                "messaging.destination.name": context.queue,
+                "messaging.message.retry.count": context.failures,
+            }
+            header = _header(context)
+            with _span("queue.process", context.name, about, header):
+                try:
+                    yield
+                except BaseException as error:
+                    outcome = outcome_of(context, error, task)
+                    if _is_issue(integration, outcome):
+                        _capture(context, error)
+                    raise
+
+    def failed(self, context: Context, error_type: str, message: str, outcome: Outcome) -> None:
+        integration = _integration()
+        if integration is None or not _is_issue(integration, outcome):
+            return
+        with _scope(context):
+            value = {"type": error_type, "value": message, "mechanism": MECHANISM}
+            event: Any = {"level": "error", "exception": {"values": [value]}}
+            sentry_sdk.capture_event({**event, "fingerprint": [context.name, error_type]})
+
+
+def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:
+    """A worker also logs each failed attempt as an error, of which `LoggingIntegration` may make an
+    event."""
+    record = hint.get("log_record")
+    return None if getattr(record, "pathname", "") == failures.__file__ else event
+
+
+MECHANISM = {"type": "quorate", "handled": False}
+
+
+def _is_issue(integration: QuorateIntegration, outcome: Outcome) -> bool:
+    return outcome == "failed" or (outcome == "retried" and integration.retried)
+
+
+@contextmanager
+def _scope(context: Context) -> Iterator[None]:
+    """Of one attempt, in the trace of whoever submitted its job."""
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        scope.set_tags(
+            {
+                "task": context.name,
+                "job_id": context.job_id,
+                "attempt": context.attempt,
+                "queue": context.queue,
+            }
+        )
+        scope.add_event_processor(lambda event, hint: hide_in(event))
+        own = sentry_sdk.get_current_scope()
+        own.span = None  # whatever ran when the worker began
+        own.set_transaction_name(context.name, source="task")
+        for each in (scope, own):
+            each.set_new_propagation_context()
+            if header := _header(context):
+                each.generate_propagation_context({"sentry-trace": header})
+        yield
+
+
+def _header(context: Context) -> str:
+    """Where the attempt belongs, in Sentry's own form; "" for a trace of its own."""
+    if not context.traceparent:
+        return ""
+    _, trace_id, span_id, flags = (context.origin or context.traceparent).split("-")
+    if flags == FLAGS[""]:
+        return f"{trace_id}-{span_id}"
+    return f"{trace_id}-{span_id}-{int(flags, 16) & 1}"
+
+
+def _span(operation: str, name: str, about: dict[str, Any], header: str | None = None) -> Any:
+    """A context manager. With a `header` it is the first span of this process in its trace."""
+    about = {"messaging.system": "quorate", **about}
+    if RELEASE >= (3,):
+        about |= {"sentry.op": operation, "sentry.origin": ORIGIN}
+        if header is not None:
+            about["sentry.segment.name.source"] = "task"
+            return sentry_sdk.start_span(name=name, attributes=about, parent_span=None)
+        return sentry_sdk.start_span(name=name, attributes=about)
+    if header is not None:
+        headers = {"sentry-trace": header} if header else {}
+        found = sentry_sdk.continue_trace(
+            headers, op=operation, name=name, source="task", origin=ORIGIN
+        )
+        span = sentry_sdk.start_transaction(found)
+    else:
+        span = sentry_sdk.start_span(op=operation, name=name, origin=ORIGIN)
+    for key, value in about.items():
+        span.set_data(key, value)
+    return span
+
+
+def _capture(context: Context, error: BaseException) -> None:
+    if context.stop_reason == "timeout":
+        late = TimeoutError(f"{context.name} ran longer than its timeout")
+        late.__cause__, error = error, late.with_traceback(error.__traceback__)
+    event, hint = event_from_exception(error, mechanism=MECHANISM)
+    sentry_sdk.capture_event(event, hint=hint)

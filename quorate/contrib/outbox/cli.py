@@ -1,0 +1,149 @@
+"""`quorate outbox ...`: jobs that stand in databases of users until their transactions commit."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from ...cli.options import Commands, UsageError, leaf, option
+from ...cli.output import complain, print_done, print_rows
+from ...wire.parsing.variables import bare
+
+if TYPE_CHECKING:
+    from .claims import Claims
+    from .databases import Database
+
+ADDRESS = "QUORATE_OUTBOX"  # as `quorate worker --outbox` has it
+COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
+
+
+def add(verbs: Commands) -> None:
+    """Declares the verbs."""
+    create = leaf(verbs, "create", run_create, "make the table in a database", ["--json"])
+    sql = leaf(verbs, "sql", run_sql, "print the statements that make it, for a migration", [])
+    sql.add_argument("dialect", choices=("postgresql", "mysql", "sqlite"), help="MariaDB is mysql")
+    relay = leaf(
+        verbs, "relay", run_relay, "hand its jobs to the cluster, until a signal ends it",
+        ["--nodes", "--key-file"],
+    )  # fmt: skip
+    listing = leaf(
+        verbs, "list", run_list, "list jobs that were refused, with the reason, and that wait",
+        ["--json"],
+    )  # fmt: skip
+    option(listing, "--limit", scope="outbox", type=int, default=100, help="how many (100)")
+    retry = leaf(verbs, "retry", run_retry, "give refused jobs another try", ["--json"])
+    for parser in (create, relay, listing, retry):
+        parser.add_argument(
+            "database",
+            nargs="?",
+            help="such as postgresql://host/shop, or the alias of a database of Django "
+            f"[{ADDRESS}]",
+        )
+    retry.add_argument("ids", nargs="*", help="as `list` shows them; left out, all")
+
+
+def _address(args: argparse.Namespace) -> str:
+    from ...application import django_project
+
+    address = args.database or bare(os.environ.get(ADDRESS, ""))
+    if not address:
+        raise UsageError(f"name a database, here or in {ADDRESS}")
+    if "://" not in address:
+        django_project.set_up()
+    return str(address)
+
+
+def _database(args: argparse.Namespace, *, creates: bool = False) -> Database:
+    from .databases import database_at
+
+    try:
+        return database_at(_address(args), creates=creates)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+
+def _claims(args: argparse.Namespace) -> Claims:
+    from .claims import Claims
+
+    return Claims(_database(args))
+
+
+def run_create(args: argparse.Namespace) -> None:
+    """quorate outbox create"""
+    from .table import create_table
+
+    database = _database(args, creates=True)
+    is_new = create_table(database)
+    text = "made the table" if is_new else "the table was there"
+    print_done(args, f"{text}: {database.shown}", {"database": database.shown, "is_new": is_new})
+
+
+def run_sql(args: argparse.Namespace) -> None:
+    """quorate outbox sql"""
+    from .table import table_sql
+
+    print(table_sql(args.dialect), end="")
+
+
+def run_relay(args: argparse.Namespace) -> None:
+    """quorate outbox relay"""
+    import asyncio
+
+    from ...clients.texts.log_lines import configure
+    from ...worker.signals import listen
+    from . import Relay
+
+    configure("INFO", is_json=False)
+    address = _address(args)
+
+    async def main() -> None:
+        try:
+            relay = Relay(address, nodes=getattr(args, "nodes", None))
+        except ValueError as error:
+            raise UsageError(str(error)) from None
+        undo = listen(relay.stop, relay.stop)
+        try:
+            await relay.run()
+        finally:
+            undo()
+
+    asyncio.run(main())
+
+
+def run_list(args: argparse.Namespace) -> None:
+    """quorate outbox list"""
+    found: list[dict[str, Any]] = []
+    with closing(_claims(args)) as claims:
+        for row_id, job, age_seconds, status, error in claims.listing(args.limit):
+            fields = _fields_of(job)
+            queue = fields.get("queue", "default")
+            shown = {"id": row_id, "name": fields.get("name"), "queue": queue}
+            more = {"status": status, "age_seconds": round(float(age_seconds), 1), "error": error}
+            found.append({**shown, **more, "job": fields or job})
+        count, oldest_seconds = claims.backlog() if len(found) == args.limit else ("", 0.0)
+    print_rows(args, found, COLUMNS)
+    if count:
+        complain(f"cut at --limit; {count} jobs wait, the oldest for {oldest_seconds:.0f} s")
+
+
+def _fields_of(job: str) -> dict[str, Any]:
+    """None of a text that is no job, as when somebody has changed the row."""
+    import msgspec
+
+    try:
+        return msgspec.json.decode(job, type=dict[str, Any])
+    except msgspec.MsgspecError:
+        return {}
+
+
+def run_retry(args: argparse.Namespace) -> None:
+    """quorate outbox retry"""
+    if args.database and args.database.isdecimal():  # the database is in the environment
+        args.ids, args.database = [args.database, *args.ids], None
+    if not all(each.isdecimal() for each in args.ids):
+        raise UsageError("the numbers of jobs stand behind the database: see `quorate outbox list`")
+    with closing(_claims(args)) as claims:
+        count = claims.retry([*map(int, args.ids)])
+    print_done(args, f"{count} jobs are tried again", {"count": count})

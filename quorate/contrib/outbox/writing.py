@@ -1,0 +1,202 @@
+"""Writes jobs into the outbox through a connection of the user's, within the transaction that is
+open there. Nothing is committed here.
+
+A connection is known by the package of its class, so that no driver is imported for it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+from ...clients.texts.masking import masked
+from .table import TABLE, OutboxMissing, lacks_table
+
+ROWS_AT_ONCE = 100  # of one statement: old releases of SQLite take 999 values
+logger = logging.getLogger("quorate.outbox")
+_NOT_ASCII = re.compile(r"[^\0-\x7f]")
+_ESCAPE = re.compile(
+    r"\\(?:u(d[89ab][0-9a-f]{2})\\u(d[c-f][0-9a-f]{2})|u([0-9a-f]{4})|.)", re.IGNORECASE
+)
+
+Parameters = list[Any]
+# Drivers by their packages, with the mark that stands for a value.
+DRIVERS = {
+    "sqlite3": "?",
+    "aiosqlite": "?",
+    "psycopg": "%s",
+    "psycopg2": "%s",
+    "pymysql": "%s",
+    "MySQLdb": "%s",
+    "aiomysql": "%s",
+    "asyncpg": "$",
+    "sqlalchemy": ":",
+    "django": "%s",
+}
+TAKES = (
+    "a connection of sqlite3, psycopg, psycopg2, asyncpg, PyMySQL, mysqlclient, aiosqlite, "
+    "aiomysql or Django, a connection or session of SQLAlchemy, or the alias of a Django database"
+)
+
+
+def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
+    """Raises TypeError for what is no connection, and whatever its driver does."""
+    connection, driver = _known(connection)
+    if _is_async(connection, driver):
+        raise TypeError(f"this connection of {driver} is async: write `await task.submit(...)`")
+    with _telling():
+        for statement, values in _statements(driver, jobs):
+            _execute(connection, driver, statement, values)
+    _warn_if_alone(connection, driver)
+
+
+async def write(connection: Any, jobs: Sequence[bytes]) -> None:
+    """The same, through an async connection or a blocking one."""
+    connection, driver = _known(connection)
+    if not _is_async(connection, driver):
+        write_sync(connection, jobs)
+        return
+    with _telling():
+        for statement, values in _statements(driver, jobs):
+            await _execute_async(connection, driver, statement, values)
+    _warn_if_alone(connection, driver)
+
+
+# Whether a transaction is open. SQLAlchemy begins one by itself.
+IS_OPEN: dict[str, Callable[[Any], bool]] = {
+    "sqlite3": lambda link: link.in_transaction,
+    "aiosqlite": lambda link: link.in_transaction,
+    "psycopg": lambda link: link.info.transaction_status != 0,
+    "pymysql": lambda link: link.server_status & 1,
+    "asyncpg": lambda link: link.is_in_transaction(),
+    "django": lambda link: link.in_atomic_block or not link.get_autocommit(),
+}
+
+
+def _warn_if_alone(connection: Any, driver: str) -> None:
+    if driver in IS_OPEN and not IS_OPEN[driver](connection):
+        _warn_once(driver)
+
+
+@cache
+def _warn_once(driver: str) -> None:
+    logger.warning(
+        "a job was written to the outbox without an open transaction of %s, so it was committed by "
+        "itself: begin a transaction, and change your data in it, too",
+        driver,
+    )
+
+
+def _known(connection: Any) -> tuple[Any, str]:
+    """The connection, and the package that it is of."""
+    if isinstance(connection, str):
+        if "://" in connection or find_spec("django") is None:
+            raise TypeError(f"outbox takes {TAKES}, not {masked(connection)!r}")
+        return import_module("django.db").connections[connection], "django"
+    packages = [each.__module__.partition(".")[0] for each in type(connection).__mro__]
+    driver = next((each for each in packages if each in DRIVERS), "")
+    is_open = any(hasattr(connection, name) for name in ("cursor", "execute"))
+    if not driver or not is_open or hasattr(connection, "fetchone"):
+        raise TypeError(f"outbox takes {TAKES}, not {connection!r:.100}")
+    return connection, driver
+
+
+def _is_async(connection: Any, driver: str) -> bool:
+    if driver in ("asyncpg", "aiosqlite", "aiomysql"):
+        return True
+    return driver in ("psycopg", "sqlalchemy") and inspect.iscoroutinefunction(connection.execute)
+
+
+def _statements(driver: str, jobs: Sequence[bytes]) -> Iterator[tuple[str, Parameters]]:
+    mark = DRIVERS[driver]
+    for start in range(0, len(jobs), ROWS_AT_ONCE):
+        values: Parameters = []
+        rows = []
+        for job in jobs[start : start + ROWS_AT_ONCE]:
+            text = as_ascii(job)
+            at = len(values)
+            values += (text, len(text))
+            marks = (mark, mark)
+            if mark in ("$", ":"):  # numbered from 1, or named
+                prefix = mark if mark == "$" else ":v"
+                marks = (f"{prefix}{at + 1}", f"{prefix}{at + 2}")
+            rows.append(f"({marks[0]}, {marks[1]})")
+        yield f"INSERT INTO {TABLE} (job, size) VALUES {', '.join(rows)}", values
+
+
+def as_ascii(job: bytes) -> str:
+    """The same JSON, which any database and any connection can hold, whatever its encoding."""
+    text = job.decode()
+    return text if text.isascii() else _NOT_ASCII.sub(_escaped, text)
+
+
+def as_written(job: str) -> str:
+    """The other way, as the cluster counts the bytes of what it gets."""
+    return _ESCAPE.sub(_unescaped, job) if "\\u" in job else job
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    high, low, single = found.groups()
+    if high:
+        return chr(0x10000 + ((int(high, 16) & 0x3FF) << 10 | int(low, 16) & 0x3FF))
+    code = int(single, 16) if single else 0
+    return found[0] if code < 0x80 or 0xD800 <= code < 0xE000 else chr(code)
+
+
+def _escaped(found: re.Match[str]) -> str:
+    code = ord(found[0])
+    if code < 0x10000:
+        return f"\\u{code:04x}"
+    code -= 0x10000
+    return f"\\u{0xD800 | code >> 10:04x}\\u{0xDC00 | code & 0x3FF:04x}"
+
+
+def _execute(connection: Any, driver: str, statement: str, values: Parameters) -> None:
+    if driver == "sqlalchemy":
+        from .sessions import executor_of
+
+        executor_of(connection).execute(*_named(statement, values))
+        return
+    cursor = connection.cursor()
+    try:
+        cursor.execute(statement, values)
+    finally:
+        cursor.close()
+
+
+async def _execute_async(connection: Any, driver: str, statement: str, values: Parameters) -> None:
+    if driver == "sqlalchemy":
+        # An async_scoped_session has no `run_sync`, and returns its session when it is called.
+        target = connection if hasattr(connection, "run_sync") else connection()
+        await target.run_sync(_execute, driver, statement, values)
+    elif driver == "asyncpg":
+        await connection.execute(statement, *values)
+    elif driver == "aiomysql":
+        async with connection.cursor() as cursor:
+            await cursor.execute(statement, values)
+    else:
+        await connection.execute(statement, values)
+
+
+def _named(statement: str, values: Parameters) -> tuple[Any, dict[str, Any]]:
+    from sqlalchemy import text
+
+    make: Callable[[str], Any] = text
+    return make(statement), {f"v{at}": value for at, value in enumerate(values, 1)}
+
+
+@contextmanager
+def _telling() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # each driver has classes of its own
+        if lacks_table(error):
+            raise OutboxMissing from error
+        raise

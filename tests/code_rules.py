@@ -1,0 +1,100 @@
+"""Finds calls that are banned in some packages. `.importlinter` has the import rules.
+
+Nothing is executed or imported, so a broken module cannot hide here.
+"""
+
+from __future__ import annotations
+
+import ast
+from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).parent.parent
+
+CODE_CALLS = {"eval", "exec", "compile", "__import__"}
+DETERMINISTIC = ("cluster.machine", "cluster.timerwheel")
+CLOCKLESS = (*DETERMINISTIC, "cluster.policy")
+CLOCK_CALLS = {"now", "utcnow", "today"}
+
+
+def python_files() -> list[Path]:
+    folders = ["cluster", "quorate", "chaos", "bench", "tests"]
+    found = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
+    return sorted([*found, *ROOT.glob("*.py")])
+
+
+@cache
+def parsed(source: str) -> ast.Module:
+    """Several rules look at each file."""
+    return ast.parse(source)
+
+
+@cache
+def nodes(source: str) -> list[ast.AST]:
+    return list(ast.walk(parsed(source)))
+
+
+def module_name(path: Path) -> str:
+    parts = list(path.relative_to(ROOT).with_suffix("").parts)
+    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+
+
+def under(name: str, *packages: str) -> bool:
+    return any(name == package or name.startswith(package + ".") for package in packages)
+
+
+def purity_faults(module: str, source: str) -> list[str]:
+    """Calls whose answer differs between runs or machines, in modules that must not have any."""
+    faults = []
+    for node in nodes(source):
+        if not isinstance(node, ast.Call):
+            continue
+        function = node.func
+        if isinstance(function, ast.Name) and function.id == "hash":
+            if under(module, *DETERMINISTIC):
+                faults.append(f"{module}:{node.lineno} calls hash(): it differs per process")
+        elif (
+            isinstance(function, ast.Attribute)
+            and function.attr in CLOCK_CALLS
+            and under(module, *CLOCKLESS)
+        ):
+            faults.append(f"{module}:{node.lineno} reads a clock: take the time as an argument")
+    return faults
+
+
+def float_faults(module: str, source: str) -> list[str]:
+    """Float constants and true division: rounding must not decide what is in the state."""
+    return [
+        f"{module}:{node.lineno} computes with floats"
+        for node in nodes(source)
+        if (isinstance(node, ast.Constant) and isinstance(node.value, float))
+        or (isinstance(node, ast.BinOp | ast.AugAssign) and isinstance(node.op, ast.Div))
+    ]
+
+
+def set_walk_faults(module: str, source: str) -> list[str]:
+    """Loops over a set that is written in place: its order differs between processes."""
+    iterables = [
+        node.iter for node in nodes(source) if isinstance(node, ast.For | ast.comprehension)
+    ]
+    return [
+        f"{module}:{walked.lineno} walks over a set: sort it or use a dict"
+        for walked in iterables
+        if isinstance(walked, ast.Set | ast.SetComp)
+        or (
+            isinstance(walked, ast.Call)
+            and isinstance(walked.func, ast.Name)
+            and walked.func.id in ("set", "frozenset")
+        )
+    ]
+
+
+def code_faults(module: str, source: str) -> list[str]:
+    """Calls that run text as code: nothing that came from outside may ever get near one."""
+    return [
+        f"{module}:{node.lineno} calls {node.func.id}()"
+        for node in nodes(source)
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Name)
+        and node.func.id in CODE_CALLS
+    ]

@@ -1,0 +1,107 @@
+"""Every import path of an earlier release still works. `released_modules.txt` lists those paths."""
+
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from quorate.aliases import MOVED, current_name, stored_name
+
+ROOT = Path(__file__).parents[2]
+RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
+STUBS = sorted((ROOT / "quorate-stubs").rglob("*.pyi"))
+
+IMPORT_ALL = """
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from quorate.aliases import current_name
+
+names = sys.argv[1:]
+if find_spec("django") and (find_spec("django.tasks") or find_spec("django_tasks")):
+    import django
+    from django.conf import settings
+    apps = ["django.contrib." + name for name in ("admin", "auth", "contenttypes")]
+    settings.configure(INSTALLED_APPS=[*apps, "quorate.django"])
+    django.setup()
+else:
+    names = [name for name in names if not name.startswith("quorate.django.")]
+for name in names:
+    try:
+        module = import_module(name)
+    except ImportError as error:
+        missing = error.name or getattr(error.__context__, "name", None) or "quorate"
+        if missing.startswith("quorate"):
+            raise
+        continue  # An optional package is not installed.
+    assert module is sys.modules[current_name(name)], name
+    assert module.__spec__.name == module.__name__ == current_name(name), name
+    parent, _, last = name.rpartition(".")
+    if parent:
+        assert hasattr(__import__(parent, fromlist=[last]), last), name
+"""
+
+
+def python(*arguments: str) -> str:
+    argv = [sys.executable, *arguments]
+    ended = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+def test_every_released_path_gives_the_module_itself() -> None:
+    assert len(RELEASED) > 400
+    python("-c", IMPORT_ALL, *RELEASED)
+
+
+def test_a_moved_module_can_be_imported_from_its_old_package() -> None:
+    python("-c", "from quorate.attempts import offspring; from quorate.cli import drill")
+    python("-c", "import quorate; quorate.Client; quorate.client.Client; quorate.views.JobView")
+
+
+def test_a_moved_package_runs_as_a_program() -> None:
+    assert "worker" in python("-m", "quorate.celery", "--help")
+
+
+def test_a_missing_module_is_reported_under_the_name_that_was_asked_for() -> None:
+    with pytest.raises(ModuleNotFoundError) as raised:
+        import_module("quorate.celery.nothing")
+    assert raised.value.name == "quorate.celery.nothing"
+
+
+def test_a_pickle_with_an_old_name_loads() -> None:
+    from quorate import Retry
+
+    assert pickle.loads(b"cquorate.requests\nRetry\n.") is Retry
+
+
+def test_stored_names_are_the_released_ones() -> None:
+    from quorate.celery.exceptions import Ignore
+    from quorate.celery.records import error_fields, error_from
+    from quorate.durable.error_values import class_at, place_of
+
+    assert place_of(Ignore) == "quorate.celery.exceptions:Ignore"
+    assert class_at("quorate.celery.exceptions:Ignore") is Ignore
+    fields = error_fields(Ignore())
+    assert fields["module"] == "quorate.celery.exceptions"
+    assert type(error_from(fields)) is Ignore
+    assert stored_name(current_name("quorate.attempts.offspring")) == "quorate.attempts.offspring"
+
+
+def test_no_alias_hides_a_file() -> None:
+    """A branch that was begun before a move may add a file under the old name."""
+    paths = [ROOT / old.replace(".", "/") for old in MOVED]
+    assert [p for p in paths if p.with_suffix(".py").exists() or any(p.rglob("*.py"))] == []
+
+
+def test_every_stub_names_the_module_of_its_path() -> None:
+    assert STUBS
+    for stub in STUBS:
+        parts = stub.relative_to(ROOT / "quorate-stubs").with_suffix("").parts
+        name = ".".join(("quorate", *parts)).removesuffix(".__init__")
+        assert stub.read_text().startswith(f"from {current_name(name)} import *"), name
+        assert find_spec(name) is not None
