@@ -14,14 +14,14 @@ HEADING = "## The life of a job\n"  # the last section: all behind it is written
 
 # What the names do not say; "": they say all.
 MEANING = {
-    "scheduled": "waits for its time, or (reason `dependencies`) for other jobs",
-    "ready": "waits for a worker",
-    "retrying": "waits for its next attempt, or (reason `waiting`) for what its function awaits",
+    "scheduled": "The job is not due yet, or it waits for other jobs (reason `dependencies`).",
+    "ready": "The job is due and waits for a worker.",
+    "retrying": "The job waits for a retry, or its durable function waits (reason `waiting`).",
     "running": "",
     "completed": "",
-    "failed": "a dead letter, until it is retried or purged",
+    "failed": "The job is a dead letter until you retry or purge it.",
     "cancelled": "",
-    "skipped": "a job that it depends on did not complete",
+    "skipped": "One of the job's dependencies did not complete.",
 }
 
 
@@ -46,9 +46,9 @@ def _states() -> list[str]:
     waiting = [f"`{name}`" for name in REASON.values()]
     lines = [
         f"The `status` of a job that is {', '.join(waiting[:-1])} or {waiting[-1]} is `pending`; "
-        "`reason` says which.",
+        "its `reason` field tells these states apart.",
         "",
-        "| state | |",
+        "| state | meaning |",
         "|---|---|",
     ]
     return [*lines, *(f"| {name} | {text} |" for name, text in MEANING.items() if text)]
