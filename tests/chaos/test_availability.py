@@ -82,8 +82,8 @@ def test_the_table_tells_quantiles_and_outcome() -> None:
     assert cells[1:] == ["0.2", "1.5", "0.4", "3"]
     assert "receives nothing" in second
     text = circumstances(TOLD)
-    assert "3 times at 500 jobs a second; load average of the machine 1.5 to 2.5" in text
-    assert "Of 24,690 acknowledged jobs 0 were lost and 0 doubled; 6 ran again" in text
+    assert "3 times at 500 jobs per second. The machine's load average was 1.5 to 2.5" in text
+    assert "Of 24,690 acknowledged jobs, 0 were lost and 0 were duplicated. 6 ran again" in text
 
 
 def test_the_page_gets_its_table_and_keeps_the_rest() -> None:

@@ -39,10 +39,10 @@ def circumstances(told: Sequence[Measured]) -> str:
         for name in ("acknowledged", "lost", "doubled", "ran_again")
     )
     return (
-        f"Each fault {' or '.join(map(str, times))} times at {' and '.join(rates)} jobs a second; "
-        f"load average of the machine {min(loads):g} to {max(loads):g}.\n"
-        f"Of {acknowledged:,} acknowledged jobs {lost:,} were lost and {doubled:,} doubled; "
-        f"{again:,} ran again, as the first result did not get through."
+        f"Each fault was injected {' or '.join(map(str, times))} times at {' and '.join(rates)} "
+        f"jobs per second. The machine's load average was {min(loads):g} to {max(loads):g}.\n"
+        f"Of {acknowledged:,} acknowledged jobs, {lost:,} were lost and {doubled:,} were "
+        f"duplicated. {again:,} ran again because their first result did not reach the cluster."
     )
 
 
