@@ -9,7 +9,7 @@ STAMP  := $(VENV)/.installed
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab check test room nightly sim chaos bench peers clean
+.PHONY: help setup demo up lab check test room nightly sim chaos bench peers docs dist clean
 
 help:  ## this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 10
@@ -66,6 +66,17 @@ bench: setup  ## measure all rows, P1 to P14, F, S1 and variants (SCALE=full for
 
 peers: setup  ## the same work on other queues, side by side: ROUNDS=3 FILL=yes for docs/judge/comparison.md
 	@$(BIN)/python -m bench.peers --rounds $(or $(ROUNDS),1) $(if $(ONLY),--only $(ONLY)) $(if $(FILL),--fill)
+
+docs: setup  ## build the manual as a site in build/site
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
+	@$(BIN)/python -m mkdocs build
+	@echo "To read it at http://127.0.0.1:8080, run: python3 -m http.server 8080 --bind 127.0.0.1 --directory build/site"
+
+dist: setup  ## build the wheel and the sdist in dist/, and try the wheel in a fresh virtual environment
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group dist
+	@rm -rf dist
+	@$(BIN)/python -m build
+	@$(BIN)/python tests/check_dist.py dist
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist

@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from .worker import Worker
     from .worker.embedding import Embedded, embedded
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 aliases.install()
 

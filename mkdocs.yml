@@ -1,0 +1,137 @@
+# The manual as a site. `make docs` builds it into build/site.
+site_name: Quorate
+site_description: A distributed job scheduler for Python that needs no broker and no database.
+site_dir: build/site
+strict: true
+exclude_docs: |
+  /tools/
+not_in_nav: |
+  /source/
+hooks: [docs/tools/site_hooks.py]
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # The site loads nothing from other hosts.
+  icon:
+    logo: material/vector-triangle
+  favicon: img/favicon.svg
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.tabs
+    - navigation.top
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+extra_css: [site.css]
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+plugins:
+  - search:
+      separator: '[\s\-_,:!=\[\]()"`/.]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_options: {warnings: false}
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+# A page that is missing here is appended to the section that has other pages of its folder.
+nav:
+  - Start:
+      - Overview: index.md
+      - start/tutorial.md
+      - start/concepts.md
+      - start/when-not-to-use.md
+      - Changelog: changelog.md
+  - Use:
+      - use/tasks.md
+      - use/applications.md
+      - use/jobs.md
+      - use/queues.md
+      - use/schedules.md
+      - use/functions.md
+      - use/mailboxes.md
+      - use/workflows.md
+      - use/events.md
+      - use/locks.md
+      - use/templates.md
+      - use/outbox.md
+      - use/tables.md
+      - use/workers.md
+      - use/delegation.md
+      - use/testing.md
+      - use/integrations.md
+      - use/http.md
+      - use/protocol.md
+  - Migrate:
+      - move/celery.md
+      - move/temporal.md
+      - move/django.md
+      - move/cron.md
+      - move/kubernetes.md
+      - move/dkron.md
+      - move/apscheduler.md
+  - Operate:
+      - run/deploy.md
+      - run/single-node.md
+      - run/access.md
+      - run/dashboard.md
+      - run/alerts.md
+      - run/operate.md
+      - run/backup.md
+      - run/upgrade.md
+      - run/runbooks.md
+  - Reference:
+      - Python API:
+          - reference/python/tasks.md
+          - reference/python/context.md
+          - reference/python/client.md
+          - reference/python/exceptions.md
+          - reference/python/testing.md
+          - reference/python/extras.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/limits.md
+      - reference/metrics.md
+      - reference/errors.md
+      - reference/frames.md
+  - Evaluate:
+      - judge/performance.md
+      - judge/reliability.md
+      - judge/comparison.md
+  - Internals:
+      - understand/architecture.md
+      - understand/consensus.md
+      - understand/testing.md
+      - understand/decisions.md
+      - understand/contribute.md
