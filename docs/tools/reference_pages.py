@@ -32,6 +32,7 @@ from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.wire.frames import from_node, from_worker
 
+NOTICE = "The rest of this page is generated from the code when `make docs` builds the site.\n"
 MARKER = re.compile(r"^<!-- reference: (\w+)(.*?) -->$", re.MULTILINE | re.DOTALL)
 
 
@@ -249,18 +250,20 @@ def metric_row(family: Any, labels: Sequence[str]) -> tuple[str, ...]:
     text = sentence(family.documentation)
     if older := next((old for old, (new, _) in RENAMED.items() if new == name), None):
         text += f" Also exported as `{older}`."
-    return f"`{name}`", family.type, ", ".join(f"`{label}`" for label in labels), text
+    if labels:
+        text += f" Labels: {', '.join(f'`{label}`' for label in labels)}."
+    return f"`{name}`", f"*{family.type.capitalize()}.* {text}"
 
 
 def metrics() -> Iterator[str]:
-    columns = ("Metric", "Type", "Labels", "Meaning")
+    columns = ("Metric", "Type and meaning")
     rows = [
         metric_row(family, getattr(family, "_labelnames", ()))
         for family in asyncio.run(node_families())
         if family.name not in RENAMED
     ]
     tls = "quorate_raft_tls_days_left"  # Only a node with TLS exports it.
-    rows.append((f"`{tls}`", "gauge", "", sentence(EXPLAINED[tls])))
+    rows.append((f"`{tls}`", f"*Gauge.* {sentence(EXPLAINED[tls])}"))
     groups: dict[str, list[tuple[str, ...]]] = {}
     for row in sorted(rows):
         title = next(title for title, pattern in METRIC_GROUPS if re.search(pattern, row[0]))
@@ -372,6 +375,7 @@ PARTS: dict[str, Callable[..., Iterator[str]]] = {
 
 
 def expand(page: str) -> str:
+    page = page.replace(NOTICE, "")
     return MARKER.sub(lambda match: "\n\n".join(PARTS[match[1]](*match[2].split())), page)
 
 

@@ -20,7 +20,8 @@ RUNBOOKS = ROOT / "docs" / "run" / "runbooks.md"
 PAGES = [
     ROOT / "README.md",
     *sorted((ROOT / "docs" / "use").glob("*.md")),
-    *sorted((ROOT / "docs" / "run").glob("*.md")),
+    # test_tutorials.py really runs the commands of single-node.md.
+    *sorted(page for page in (ROOT / "docs" / "run").glob("*.md") if page.stem != "single-node"),
 ]
 # The file that nodes are started with, as the pages call it, and one that is like it.
 CONFIG, EXAMPLE = "/etc/quorate/node.toml", str(ROOT / "config" / "production.toml")
