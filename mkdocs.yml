@@ -56,6 +56,8 @@ plugins:
             docstring_section_style: list
             filters: ["!^_"]
             inherited_members: true
+            # Wrapping a signature starts a formatter process, so the tests set a huge length.
+            line_length: !ENV [DOCS_LINE_LENGTH, 70]
             members_order: source
             merge_init_into_class: true
             separate_signature: true

@@ -36,10 +36,11 @@ def test_the_package_and_the_project_have_the_same_version() -> None:
 def test_the_site_builds(tmp_path: Path) -> None:
     for package in ("material", "mkdocstrings"):
         pytest.importorskip(package, reason="install the dependency group `docs`")
+    environment = {name: value for name, value in os.environ.items() if "QUORATE_" not in name}
     built = subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--site-dir", tmp_path],
         cwd=ROOT,
-        env={name: value for name, value in os.environ.items() if "QUORATE_" not in name},
+        env={**environment, "DOCS_LINE_LENGTH": "100000"},
         capture_output=True,
         text=True,
         check=False,
