@@ -24,7 +24,7 @@ assert quorate.__version__ == importlib.metadata.version("quorate")
 async def main():
     async with local_node() as url, aiohttp.ClientSession(raise_for_status=True) as session:
         for path in ("/", "/docs", "/openapi.json", "/metrics"):
-            await (await session.get(url + path)).read()
+            await (await session.get(url + path, headers={"Accept": "text/html"})).read()
         app = quorate.Scheduler(url)
 
         @app.task(kind="async")
@@ -44,7 +44,7 @@ def missing_files(wheel: Path) -> list[str]:
         packed = set(archive.namelist())
     wanted = (
         path.relative_to(ROOT).as_posix()
-        for package in ("quorate", "cluster")
+        for package in ("quorate", "quorate-stubs", "cluster")
         for path in (ROOT / package).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")
     )
