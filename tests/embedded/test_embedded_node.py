@@ -90,7 +90,8 @@ async def test_a_restart_costs_no_worker_its_jobs(
             await restarted.wait()
             return ctx.attempt
 
-        async with Client(url) as client, Worker(app, nodes=url):
+        # With a consistency level, aiohttp serves the wait. A fast connection would end it at once.
+        async with Client(url, consistency="leader") as client, Worker(app, nodes=url):
             job = await client.submit("long")
             await begun.wait()
             monkeypatch.setattr(node.waiters, "finished", wait)
