@@ -1,0 +1,81 @@
+{{/* Rules that values.schema.json cannot express. A failure stops Helm before it changes anything. */}}
+{{- define "quorate.checkValues" -}}
+{{- $name := include "quorate.name" . -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" $name) -}}
+{{- fail (printf "The name %q cannot be the prefix of host names. Use a release name or fullnameOverride that starts with a letter, has no dots and gives at most 40 characters." $name) -}}
+{{- end -}}
+
+{{- $managed := dict "data" "nodes.storage" "peers" "nodes.count" "join" "nodes.rejoin" "access_key_file" "keys.adminKey" -}}
+{{- range list "listen" "http" "advertise" "advertise_http" "name" "config" }}{{ $_ := set $managed . "service or fullnameOverride" }}{{ end -}}
+{{- range list "" "_file" -}}
+{{- $_ := set $managed (print "cluster_secret" .) "keys.clusterSecret" -}}
+{{- $_ := set $managed (print "encryption_key" .) "keys.encryptionKey" -}}
+{{- end -}}
+{{- range list "ca" "cert" "key" -}}
+{{- $_ := set $managed (print "http_tls_" .) "tls.api" -}}
+{{- $_ := set $managed (print "raft_tls_" .) "tls.raft" -}}
+{{- end -}}
+{{- range $setting, $_ := .Values.nodes.settings -}}
+{{- if hasKey $managed $setting -}}
+{{- fail (printf "nodes.settings.%s is set by the chart. Remove it and use %s instead." $setting (get $managed $setting)) -}}
+{{- end -}}
+{{- end -}}
+
+{{- range .Values.nodes.rejoin -}}
+{{- if ge (int .) (int $.Values.nodes.count) -}}
+{{- fail (printf "nodes.rejoin names node %d, which does not exist. Use ordinals from 0 to %d." (int .) (sub $.Values.nodes.count 1)) -}}
+{{- end -}}
+{{- end -}}
+{{- if ge (len (uniq .Values.nodes.rejoin)) (int .Values.nodes.count) -}}
+{{- fail "nodes.rejoin names every node, so there is no cluster left to join. Restore a backup instead." -}}
+{{- end -}}
+
+{{- $needsViewer := ternary "serviceMonitor" "" .Values.serviceMonitor.enabled -}}
+{{- range $pool, $values := include "quorate.pools" . | fromJson -}}
+{{- if $values.keda.enabled -}}
+{{- $needsViewer = "keda" -}}
+{{- if gt (int $values.keda.minReplicas) (int $values.keda.maxReplicas) -}}
+{{- fail (printf "In the pool %s, keda.minReplicas is greater than keda.maxReplicas. Lower the first or raise the second." $pool) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- if and $needsViewer (not .Values.keys.viewerKey.existingSecret) -}}
+{{- fail (printf "%s needs a key to read from the API. Create one with `quorate access create monitoring --role viewer`, store it in a Secret, and set keys.viewerKey.existingSecret." $needsViewer) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Changes that a rolling update cannot make. These checks need access to the cluster. */}}
+{{- define "quorate.checkChanges" -}}
+{{- $name := include "quorate.name" . -}}
+{{- $namespace := .Release.Namespace -}}
+{{- $recorded := include "quorate.recorded" . | fromJson -}}
+{{- $count := int .Values.nodes.count -}}
+{{- $before := int ($recorded.count | default $count) -}}
+{{- if and (ne $before $count) (ne (int .Values.nodes.confirmCount) $count) -}}
+{{- $lines := list (printf "nodes.count would change from %d to %d, but Helm cannot change the Raft membership. Nothing was changed. Follow these steps:" $before $count) -}}
+{{- $upgrade := printf "Repeat this command with --set nodes.confirmCount=%d and no other change." $count -}}
+{{- $commands := list -}}
+{{- range untilStep (int (min $before $count)) (int (max $before $count)) 1 -}}
+{{- $commands = append $commands (printf "     kubectl -n %s exec %s-0 -- quorate cluster %s %s-%d.%s:7001" $namespace $name (ternary "add" "remove" (gt $count $before)) $name . (include "quorate.domain" $)) -}}
+{{- end -}}
+{{- if gt $count $before -}}
+{{- $lines = concat $lines (list "1. If you use TLS, make sure that the certificates name the new nodes." (print "2. " $upgrade " Leave out --wait: a new node is not ready until it is a member.") "3. Add the new nodes:") $commands -}}
+{{- else -}}
+{{- $lines = concat $lines (list "1. Remove the nodes that will stop:") $commands (list (print "2. " $upgrade) "3. Delete the volume claims of the removed nodes. Their data cannot be used again.") -}}
+{{- end -}}
+{{- $lines = append $lines (printf "If you deleted the volumes and want a new cluster, delete the ConfigMap %s-members instead." $name) -}}
+{{- fail (join "\n" $lines) -}}
+{{- end -}}
+
+{{- with lookup "apps/v1" "StatefulSet" $namespace $name -}}
+{{- $was := dig "metadata" "annotations" "quorate/transport" "" . -}}
+{{- $wanted := include "quorate.transport" $ -}}
+{{- if and $was (ne $was $wanted) -}}
+{{- fail (printf "The nodes run with %q and cannot talk to nodes with %q, so a rolling update is impossible. Nothing was changed. Stop all nodes with `kubectl -n %s delete statefulset %s --cascade=foreground`, which keeps their volumes, and repeat this command." $was $wanted $namespace $name) -}}
+{{- end -}}
+{{- $storage := dig "metadata" "annotations" "quorate/storage" "" . -}}
+{{- if and $storage (ne $storage (toJson $.Values.nodes.storage)) -}}
+{{- fail (printf "nodes.storage differs from the installed %s, and Kubernetes cannot change the volumes of a StatefulSet. Nothing was changed. To enlarge them, edit each volume claim, run `kubectl -n %s delete statefulset %s --cascade=orphan`, which keeps the pods running, and repeat this command." $storage $namespace $name) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

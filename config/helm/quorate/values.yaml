@@ -1,0 +1,132 @@
+# docs/run/helm.md explains these values and the procedures that go with them.
+
+# The prefix of all resource names. The default is the release name, followed by "-quorate" unless
+# it contains that word. The nodes' addresses contain the prefix, so it cannot change later.
+fullnameOverride: ""
+
+# Build the image from config/docker/Dockerfile and push it to your registry.
+image:
+  repository: quorate
+  tag: "" # The default is the chart's appVersion.
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # Names of Secrets.
+
+nodes:
+  # 1, 3, 5 or 7. An upgrade that changes the count is refused and prints the procedure.
+  count: 3
+  # Set this to the new count when you follow that procedure.
+  confirmCount: 0
+  # The count at installation. With 0 the chart reads it from the cluster. Set it only if you
+  # render the chart without access to the cluster, as `helm template` and Argo CD do.
+  initialCount: 0
+  # Ordinals of nodes that lost their volume and must join the running cluster again.
+  rejoin: []
+  # Node settings, named as in config/dev.toml. For example: {history_retention_days: 7}
+  settings: {}
+  storage:
+    size: 20Gi
+    className: "" # The default is the cluster's default StorageClass.
+  # A node refuses new jobs at 90 % of its memory limit.
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 2Gi}
+  # This must cover the settings unready_seconds (5) and drain_seconds (5), and 2 s of handover.
+  terminationGracePeriodSeconds: 30
+  # How long a node may take to load its snapshot before Kubernetes restarts it.
+  startupSeconds: 600
+  # Allow a drain to evict only one node at a time.
+  disruptionBudget: true
+  # Nodes are spread evenly over each of these labels. Add topology.kubernetes.io/zone for zones.
+  spreadOver: [kubernetes.io/hostname]
+  serviceAccountName: "" # Without a name, the pod gets no API token.
+  podSecurityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  securityContext:
+    allowPrivilegeEscalation: false
+    readOnlyRootFilesystem: true
+    capabilities: {drop: [ALL]}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+  priorityClassName: ""
+  env: []
+  envFrom: []
+  volumes: []
+  volumeMounts: []
+
+# The Service in front of the API, on port 8000.
+service:
+  type: ClusterIP
+  clusterIP: ""
+  annotations: {}
+
+# The chart generates every key for which you name no existing Secret.
+keys:
+  clusterSecret: {existingSecret: "", key: cluster_secret}
+  adminKey: {existingSecret: "", key: admin_key}
+  encryptionKey: {existingSecret: "", key: encryption_key}
+  # A key with the role viewer. It is never generated. serviceMonitor and keda need it.
+  viewerKey: {existingSecret: "", key: key}
+
+# Each Secret contains ca.crt, tls.crt and tls.key. One Secret can serve both purposes.
+tls:
+  api: {existingSecret: ""}
+  raft: {existingSecret: ""}
+
+# The defaults of all worker pools.
+workers:
+  enabled: true
+  replicas: 2 # Ignored while KEDA scales the pool.
+  image: "" # A full image reference that contains your tasks. The default is the nodes' image.
+  app: "" # module:name of your Scheduler. Without it, workers run only the built-in tasks.
+  queues: []
+  args: [] # More arguments for `quorate worker`, for example [--slots, "4"].
+  # How long running jobs may continue after the pod was told to stop.
+  graceSeconds: 25
+  # A key with the role worker. Without it, workers use the first admin key.
+  key: {existingSecret: "", key: key}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  # Allow a drain to evict only one worker of the pool at a time.
+  disruptionBudget: false
+  keda:
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 20
+    targetSeconds: 60 # The longest time that a job should wait.
+    cooldownSeconds: 600
+  serviceAccountName: "" # Without a name, the pod gets no API token.
+  podSecurityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    fsGroup: 10001
+    seccompProfile: {type: RuntimeDefault}
+  securityContext:
+    allowPrivilegeEscalation: false
+    capabilities: {drop: [ALL]}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+  priorityClassName: ""
+  env: []
+  envFrom: []
+  volumes: []
+  volumeMounts: []
+
+# One Deployment for each pool. A pool can override any value under `workers`.
+pools:
+  default: {}
+
+# A ServiceMonitor for the nodes and a PodMonitor for the workers (Prometheus Operator).
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}

@@ -1,0 +1,241 @@
+"""The Helm chart renders what nodes and workers accept, and refuses bad values.
+
+The checks that need an installed release are in `chaos.live.kubernetes.helm`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from base64 import b64decode
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.api.access.first_key import read_first_key
+from cluster.settings import Settings
+
+yaml = pytest.importorskip("yaml", reason="PyYAML is missing: pip install --group schedulers")
+pytestmark = pytest.mark.skipif(
+    shutil.which("helm") is None, reason="helm is not on the PATH (conda-forge: kubernetes-helm)"
+)
+
+ROOT = Path(__file__).parents[2]
+CHART = ROOT / "config" / "helm" / "quorate"
+EVERYTHING = """
+nodes:
+  count: 5
+  initialCount: 3
+  rejoin: [1]
+  settings:
+    {queue_jobs_max: 20000000, text_references: false, past_hours: 1.5, memory_limit_mb: 2GiB}
+  env: [{name: QUORATE_LOG_LEVEL, value: debug}]
+tls: {api: {existingSecret: api}, raft: {existingSecret: raft}}
+keys:
+  clusterSecret: {existingSecret: mine}
+  adminKey: {existingSecret: mine, key: admin}
+  encryptionKey: {existingSecret: vault}
+  viewerKey: {existingSecret: viewer}
+serviceMonitor: {enabled: true, labels: {release: prometheus}}
+workers: {app: "shop:app", disruptionBudget: true, key: {existingSecret: worker}}
+pools:
+  default: {replicas: 0, disruptionBudget: false, app: ""}
+  gpu: {queues: [train, infer], args: [--slots, "2"], graceSeconds: 600, keda: {enabled: true}}
+  retired: {enabled: false}
+"""
+
+
+def helm(*words: str, values: str = "") -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["helm", *words, str(CHART), "--namespace=shop", "--values=-"],
+        input=values,
+        env={**os.environ, "KUBECONFIG": os.devnull},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@cache
+def render(values: str = "") -> dict[str, Any]:
+    """The resources by `kind/name`."""
+    done = helm("template", "quorate", values=values)
+    assert done.returncode == 0, done.stderr
+    documents = filter(None, yaml.safe_load_all(done.stdout))
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in documents}
+
+
+def pod_of(resource: dict[str, Any]) -> Any:
+    return resource["spec"]["template"]["spec"]
+
+
+def settings_of(resources: dict[str, Any], ordinal: int, root: Path) -> Settings:
+    """Mounts the volumes of a node under `root` as a kubelet would, and loads its settings."""
+    generated = resources.get("Secret/quorate-keys", {}).get("data", {})
+    secrets = {
+        "quorate-keys": {key: b64decode(value).decode() for key, value in generated.items()},
+        "mine": {"cluster_secret": "s" * 32, "admin": "qrt_0_" + "a" * 64},
+        "vault": {"encryption_key": "e" * 64},
+    }
+    pod = pod_of(resources["StatefulSet/quorate"])
+    (container,) = pod["containers"]
+    mounts = {each["name"]: root / each["mountPath"][1:] for each in container["volumeMounts"]}
+    for volume in pod["volumes"]:
+        files = {}
+        if "configMap" in volume:
+            files = resources[f"ConfigMap/{volume['configMap']['name']}"]["data"]
+        for source in volume.get("projected", {}).get("sources", ()):
+            secret = source["secret"]
+            files |= {
+                item["path"]: secrets[secret["name"]][item["key"]] for item in secret["items"]
+            }
+        mounts[volume["name"]].mkdir(parents=True, exist_ok=True)
+        for name, text in files.items():
+            (mounts[volume["name"]] / name).write_text(text)
+    environment = {
+        each["name"]: re.sub("^/", f"{root}/", each["value"]).replace(
+            "$(POD)", f"quorate-{ordinal}"
+        )
+        for each in container["env"]
+        if "value" in each
+    }
+    assert container["args"][0] == "node"
+    return Settings.load(container["args"][1:], environment)
+
+
+def address(ordinal: int) -> str:
+    return f"quorate-{ordinal}.quorate-nodes.shop.svc:7001"
+
+
+@pytest.mark.parametrize("values", ["", EVERYTHING], ids=["defaults", "everything"])
+def test_the_chart_passes_lint(values: str) -> None:
+    done = helm("lint", "--strict", values=values)
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_the_nodes_found_one_cluster_with_the_generated_keys(count: int, tmp_path: Path) -> None:
+    resources = render(f"nodes: {{count: {count}}}")
+    for ordinal in range(count):
+        settings = settings_of(resources, ordinal, tmp_path)
+        assert settings.advertise == address(ordinal)
+        assert {settings.advertise, *settings.peers} == set(map(address, range(count)))
+        assert (settings.join, settings.warnings()) == (False, [])
+        assert settings.encryption_key not in (None, settings.cluster_secret)
+        assert settings.access_key_file is not None
+        assert read_first_key(settings.access_key_file).role == "admin"
+
+
+def test_settings_tls_and_existing_secrets_reach_the_node(tmp_path: Path) -> None:
+    resources = render(EVERYTHING)
+    settings = settings_of(resources, 0, tmp_path)
+    assert (settings.queue_jobs_max, settings.text_references) == (20_000_000, False)
+    assert (settings.past_hours, settings.memory_limit_mb) == (1.5, 2048)
+    assert (settings.encryption_key, settings.log_level) == ("e" * 64, "debug")
+    assert settings.raft_tls_cert == tmp_path / "etc/quorate/tls-raft/tls.crt"
+    assert settings.http_tls_cert == tmp_path / "etc/quorate/tls-api/tls.crt"
+    assert "Secret/quorate-keys" not in resources
+    (container,) = pod_of(resources["StatefulSet/quorate"])["containers"]
+    for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+        assert container[probe]["httpGet"]["scheme"] == "HTTPS"
+
+
+def test_added_and_wiped_nodes_join_instead_of_founding_a_cluster(tmp_path: Path) -> None:
+    nodes = [settings_of(render(EVERYTHING), ordinal, tmp_path) for ordinal in range(5)]
+    assert [node.join for node in nodes] == [False, True, False, True, True]
+    assert nodes[0].peers == (address(1), address(2))
+
+
+def test_resizing_restarts_no_running_pod() -> None:
+    resized = render("nodes: {count: 5, initialCount: 3, rejoin: [1]}")
+    for name in ("StatefulSet/quorate", "Deployment/quorate-worker-default"):
+        assert resized[name]["spec"]["template"] == render()[name]["spec"]["template"]
+
+
+def test_generated_keys_are_random_and_outside_the_release() -> None:
+    first, second = (render(values)["Secret/quorate-keys"] for values in ("", "nodes: {count: 3}"))
+    assert not set(first["data"].values()) & set(second["data"].values())
+    assert first["metadata"]["annotations"]["helm.sh/hook"] == "pre-install"
+
+
+def test_a_pool_overrides_the_defaults_even_with_empty_values() -> None:
+    resources = render(EVERYTHING)
+    default, gpu = (resources[f"Deployment/quorate-worker-{pool}"] for pool in ("default", "gpu"))
+    assert default["spec"]["replicas"] == 0
+    assert "shop:app" not in pod_of(default)["containers"][0]["args"]
+    assert "PodDisruptionBudget/quorate-worker-default" not in resources
+    assert "PodDisruptionBudget/quorate-worker-gpu" in resources
+    assert "Deployment/quorate-worker-retired" not in resources
+    assert pod_of(gpu)["containers"][0]["args"] == [
+        *("worker", "shop:app", "--label=pool=gpu", "--grace-seconds=600"),
+        *("--metrics=0.0.0.0:9464", "--queues=train,infer", "--slots", "2"),
+    ]
+    assert pod_of(gpu)["terminationGracePeriodSeconds"] == 605
+
+
+def test_workers_get_their_own_key_and_no_private_key_of_the_nodes() -> None:
+    (volume,) = pod_of(render(EVERYTHING)["Deployment/quorate-worker-gpu"])["volumes"]
+    secrets = [source["secret"] for source in volume["projected"]["sources"]]
+    mounted = {(secret["name"], item["key"]) for secret in secrets for item in secret["items"]}
+    assert mounted == {("worker", "key"), ("api", "ca.crt")}
+
+
+def test_keda_owns_the_replicas_of_its_pool() -> None:
+    resources = render(EVERYTHING)
+    assert "replicas" not in resources["Deployment/quorate-worker-gpu"]["spec"]
+    (trigger,) = resources["ScaledObject/quorate-worker-gpu"]["spec"]["triggers"]
+    url = "https://quorate.shop.svc:8000/v1/scaling?pool=gpu&target_seconds=60"
+    assert trigger["metadata"]["url"] == url
+    authentication = resources[f"TriggerAuthentication/{trigger['authenticationRef']['name']}"]
+    assert [each["name"] for each in authentication["spec"]["secretTargetRef"]] == ["viewer", "api"]
+
+
+def test_prometheus_scrapes_each_node_once_even_if_it_is_not_ready() -> None:
+    resources = render(EVERYTHING)
+    wanted = resources["ServiceMonitor/quorate"]["spec"]["selector"]["matchLabels"].items()
+    (service,) = (
+        each
+        for each in resources.values()
+        if each["kind"] == "Service" and wanted <= each["metadata"]["labels"].items()
+    )
+    assert service["spec"]["publishNotReadyAddresses"]
+
+
+def test_the_values_in_the_manual_render() -> None:
+    page = (ROOT / "docs" / "run" / "helm.md").read_text(encoding="utf-8")
+    examples = re.findall(r"^```yaml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    assert examples
+    for example in examples:
+        assert "StatefulSet/quorate" in render(example)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"nodes": {"count": 2}}, "count"),
+        ({"nodes": {"replicas": 5}}, "replicas"),
+        ({"nodes": {"storage": {"size": "20GB"}}}, "size"),
+        ({"nodes": {"rejoin": [3]}}, "Use ordinals from 0 to 2"),
+        ({"nodes": {"rejoin": [0, 1, 2]}}, "no cluster left to join"),
+        ({"nodes": {"settings": {"peers": "a:1"}}}, "use nodes.count instead"),
+        ({"nodes": {"settings": {"encryption_key": "x"}}}, "use keys.encryptionKey instead"),
+        ({"pools": {"GPU": {}}}, "GPU"),
+        ({"pools": {"gpu": {"replica": 1}}}, "replica"),
+        ({"workers": {"keda": {"enabled": True, "minReplicas": 21}}}, "greater than keda.max"),
+        ({"workers": {"keda": {"enabled": True}}}, "set keys.viewerKey.existingSecret"),
+        ({"serviceMonitor": {"enabled": True}}, "set keys.viewerKey.existingSecret"),
+    ],
+)
+def test_bad_values_are_refused(values: dict[str, Any], message: str) -> None:
+    done = helm("template", "quorate", values=json.dumps(values))
+    assert (done.returncode, done.stdout) == (1, "")
+    assert message in done.stderr
+
+
+def test_a_release_name_that_makes_no_host_name_is_refused() -> None:
+    assert "cannot be the prefix of host names" in helm("template", "1.jobs").stderr
