@@ -45,7 +45,7 @@ serviceMonitor: {enabled: true, labels: {release: prometheus}}
 workers: {app: "shop:app", disruptionBudget: true, key: {existingSecret: worker}}
 pools:
   default: {replicas: 0, disruptionBudget: false, app: ""}
-  gpu: {queues: [train, infer], args: [--slots, "2"], graceSeconds: 600, keda: {enabled: true}}
+  gpu: {queues: [train, infer], args: [--slots, 2], graceSeconds: 600, keda: {enabled: true}}
   retired: {enabled: false}
 """
 

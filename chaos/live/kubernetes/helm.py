@@ -262,7 +262,7 @@ class Trial:
         url, key = f"https://{SERVICE_IP}:8000", (await self.keys())["admin_key"]
         # The host cannot resolve the members' names, so the client uses only the Service.
         async with Client(url, key=key, retry_seconds=60, follow_members=False) as client:
-            await client.secrets.set("token", "value", tasks=["command"])
+            await client.secrets.set("token", "long-enough", tasks=["command"])
             load = Load(client)
             try:
                 keys = await self.upgrade_and_roll_back()
@@ -278,7 +278,7 @@ class Trial:
         await run("kubectl", "delete", *(f"pv/{self.namespace}-{n}" for n in range(VOLUMES)))
 
     async def check_secret(self, client: Client) -> None:
-        payload = {"command": 'test "$TOKEN" = value', "env": {"TOKEN": Secret("token")}}
+        payload = {"command": 'test "$TOKEN" = long-enough', "env": {"TOKEN": Secret("token")}}
         view = await (await client.submit("command", payload, max_retries=0)).wait(60)
         self.story.check(view.status == "completed", "a secret from the start can be decrypted")
 

@@ -86,7 +86,7 @@ workers:
   image: "" # A full image reference that contains your tasks. The default is the nodes' image.
   app: "" # module:name of your Scheduler. Without it, workers run only the built-in tasks.
   queues: []
-  args: [] # More arguments for `quorate worker`, for example [--slots, "4"].
+  args: [] # More arguments for `quorate worker`, for example [--slots, 4].
   # How long running jobs may continue after the pod was told to stop.
   graceSeconds: 25
   # A key with the role worker. Without it, workers use the first admin key.

@@ -46,7 +46,9 @@ spec:
             {{- with $values.queues }}
             - {{ printf "--queues=%s" (join "," .) | quote }}
             {{- end }}
-            {{- with $values.args }}{{ toYaml . | nindent 12 }}{{ end }}
+            {{- range $values.args }}
+            - {{ ternary . (toJson .) (kindIs "string" .) | quote }}
+            {{- end }}
           env:
             - {name: QUORATE_WORKER_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: QUORATE_NODES, value: {{ include "quorate.url" $ | quote }}}
