@@ -107,6 +107,7 @@ nav:
       - move/apscheduler.md
   - Operate:
       - run/deploy.md
+      - run/helm.md
       - run/single-node.md
       - run/access.md
       - run/dashboard.md
