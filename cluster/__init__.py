@@ -1,19 +1,24 @@
-"""Quorate's server side. The map, from the top down (each layer imports only what stands below):
+"""The server side of Quorate: a deterministic state machine, replicated with Raft.
 
-    main, node      one process, one node: settings -> raft_state -> actors -> api
-    api/            HTTP edge and worker stream (aiohttp)
-    actors/         leader duties and node services (asyncio)
-    raft_state      joins the machine with consensus; one replicated entry point, a batch
-    projections/    what each node derives from effects: ready queues, metrics
-    history/        finished jobs of this node, in SQLite
-    machine/        the pure replicated state machine
-    consensus/      pysyncobj behind an adapter: transport, journal, snapshots, guards
-    policy/         decisions of the leader: retries, fire times
-    timerwheel, settings, clock
+The main types are `Node` (one cluster member) and `Settings` (its configuration). Each layer
+imports only from the layers below it:
+
+    main, node      the command line, and the class that builds and starts all parts
+    api/            the HTTP API and worker sockets (aiohttp)
+    actors/         background tasks of the leader and of every node (asyncio)
+    backup/         backups and point-in-time restore
+    raft_state      connects the state machine to Raft; each log entry is a batch of commands
+    projections/    views that each node derives from effects: ready queues, metrics
+    history/        this node's record of finished jobs, in SQLite
+    machine/        the replicated state machine, without clock, randomness or I/O
+    consensus/      Raft, based on pysyncobj: transport, journal, snapshots, safety guards
+    policy/         pure decisions of the leader: dispatch, retries, fire times
+    timerwheel, settings, clock, vitals
 
 To embed a node in another asyncio program:
 
     from quorate.node import Node
+
     async with Node.from_toml("node.toml") as node:
         await node.ready()
 """

@@ -1,4 +1,5 @@
-"""A node's settings as consensus wants them, and what members tell each other about themselves."""
+"""Builds the Raft configuration from a node's settings, and describes members for the status
+API."""
 
 from __future__ import annotations
 
@@ -12,23 +13,23 @@ from cluster.settings import Settings
 from cluster.vitals import memory
 from quorate.wire.installed import release_of
 
-LOG_PART = 8  # of the memory: the log since the last snapshot is held whole, beside all jobs
+LOG_PART = 8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 
 
 def release() -> str:
-    """The installed version, or `dev` in a bare checkout."""
+    """Return the installed version, or `dev` in a checkout that is not installed."""
     return release_of("quorate", "dev")
 
 
 def api_url(meta: Mapping[str, str]) -> str:
-    """Where a member's API is, as it has told; "" while it has not."""
+    """Return the base URL of a member's API from its handshake metadata, or "" if it is unknown."""
     return f"{'https' if 'tls' in meta else 'http'}://{meta['http']}" if "http" in meta else ""
 
 
 def members_of(
     consensus: Consensus, node_id: str, own_url: str, *, is_leader: bool
 ) -> list[dict[str, Any]]:
-    """All members as this one sees them, itself first."""
+    """Describe all cluster members as this node sees them, starting with this node."""
     own = {
         "id": node_id,
         "http": own_url,

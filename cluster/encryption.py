@@ -1,7 +1,7 @@
-"""Encrypts what nobody shall read from disks and backups, with keys that never enter the log.
+"""Encryption at rest for secrets and payloads, with keys that never enter the Raft log.
 
-Each node has them in its settings. The first one encrypts, all of them decrypt, so that a new one
-can be put before the old.
+Each node reads the keys from its settings. The first key encrypts and all keys can decrypt, so an
+operator rotates keys by putting a new key before the old ones.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ KEY_BYTES, MARK_BYTES, NONCE_BYTES = 32, 4, 12
 
 
 class CannotEncrypt(Exception):
-    """This node lacks a key, or what it takes to use it; the text says what to do."""
+    """This node lacks an encryption key or the `cryptography` package. The message gives the
+    fix."""
 
 
 class Encryption:
-    """AES-256-GCM. A box is the mark of its key, a nonce and the sealed bytes."""
+    """Encrypts and decrypts with AES-256-GCM. An encrypted value (a "box") consists of the key's
+    fingerprint, a nonce and the ciphertext."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._keys = {hashlib.sha256(key).digest()[:MARK_BYTES]: key for key in keys}
@@ -41,37 +43,39 @@ class Encryption:
         return bool(self._keys)
 
     def seal(self, plain: bytes, place: str) -> bytes:
-        """`place`: what the box is of; nowhere else can it be opened. Raises CannotEncrypt."""
+        """Encrypt `plain` with the first key. `place` is authenticated data that names what is
+        encrypted; decryption needs the same `place`. Raises CannotEncrypt."""
         if not self._keys:
             raise CannotEncrypt(
-                "the leader has no encryption key: give all nodes the same one as "
-                "encryption_key_file, made with `openssl rand -hex 32`"
+                "the leader has no encryption key: generate one with `openssl rand -hex "
+                "32` and set it as encryption_key_file on all nodes"
             )
         mark, key = next(iter(self._keys.items()))
         nonce = secrets.token_bytes(NONCE_BYTES)
         return mark + nonce + _cipher(key).encrypt(nonce, plain, place.encode())
 
     def is_newest(self, box: bytes) -> bool:
-        """Whether it is sealed with the key that seals now."""
+        """Return whether `box` was encrypted with the current (first) key."""
         return box[:MARK_BYTES] == next(iter(self._keys), None)
 
     def open(self, box: bytes, place: str) -> bytes:
-        """Raises CannotEncrypt."""
+        """Decrypt `box`. Raises CannotEncrypt if this node lacks its key."""
         key = self._keys.get(box[:MARK_BYTES])
         if key is None:
             raise CannotEncrypt(
-                "the leader lacks the encryption key that this was stored with: add it to "
-                "encryption_key_file, below the newer one"
+                "the leader lacks the encryption key that this value was stored with: "
+                "add that key to encryption_key_file, below the newer key"
             )
         nonce, sealed = box[MARK_BYTES:][:NONCE_BYTES], box[MARK_BYTES + NONCE_BYTES :]
         return _cipher(key).decrypt(nonce, sealed, place.encode())
 
 
 class TenantKeys:
-    """Keys of single tenants, which nothing but the data keys of their payloads is sealed with.
+    """Looks up per-tenant keys, which encrypt only the data keys of that tenant's payloads.
 
-    They stand among the others as `tenant=KEY`. A file is read again when it has changed, so that a
-    tenant needs no restart of nodes."""
+    They are listed among the other keys as `tenant=KEY`. The key file is reloaded when it changes,
+    so adding a tenant needs no restart.
+    """
 
     def __init__(self, text: str | None = None, file: Path | None = None) -> None:
         self._text = text or ""
@@ -83,16 +87,16 @@ class TenantKeys:
         return cls(settings.encryption_key, settings.encryption_key_file)
 
     def find(self, tenant: str) -> Encryption:
-        """One without keys if there is none for this tenant."""
-        self._follow()
-        beginning = f"{tenant}="
-        found = [word for word in self._text.split() if word.startswith(beginning)]
+        """Return the tenant's `Encryption`, which has no keys if none is configured."""
+        self._reload_if_changed()
+        prefix = f"{tenant}="
+        found = [word for word in self._text.split() if word.startswith(prefix)]
         try:
-            return Encryption([bytes.fromhex(word.removeprefix(beginning)) for word in found])
+            return Encryption([bytes.fromhex(word.removeprefix(prefix)) for word in found])
         except ValueError:
             return Encryption(())
 
-    def _follow(self) -> None:
+    def _reload_if_changed(self) -> None:
         if self._file is None:
             return
         try:
@@ -100,11 +104,11 @@ class TenantKeys:
             if changed_ns != self._read_ns:
                 self._text, self._read_ns = decode_secret(self._file.read_bytes()), changed_ns
         except (OSError, ValueError):
-            return  # what was read last is good for as long as this node runs
+            return  # Keep using the keys that were read last.
 
 
 def _cipher(key: bytes) -> AESGCM:
-    """Raises CannotEncrypt without the optional package."""
+    """Create the cipher. Raises CannotEncrypt if `cryptography` is not installed."""
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:

@@ -1,6 +1,8 @@
-"""What nodes do to each job's bytes, as zlib does it, by ISA-L where it is installed: a checksum in
-a third of the time, compression in a fifth, the way back in an eighth. What one writes the other
-reads."""
+"""Drop-in zlib functions that use ISA-L if it is installed.
+
+ISA-L computes checksums 3 times, compresses 5 times and decompresses 8 times as fast as zlib. Each
+library reads what the other writes.
+"""
 
 import zlib
 
@@ -12,7 +14,7 @@ except ImportError:
 else:
 
     def decompress(data: bytes, /) -> bytes:  # type: ignore[misc]
-        """Raises zlib.error, as the other one does."""
+        """Decompress `data`. Raises zlib.error on bad input, as zlib does."""
         try:
             return isal_zlib.decompress(data)
         except isal_zlib.IsalError as error:  # type: ignore[misc]

@@ -1,7 +1,7 @@
-"""A note in the data folder: the feature level that its data has reached.
+"""The file `feature-level.json`, which records the feature level of the data in a data folder.
 
-The level is in the log and in snapshots as well, and a release that meets one it does not know
-stops there. The note lets it say so before it has read, or changed, anything.
+The log and snapshots also contain the level, and a release stops when it meets a level that it does
+not support. This file lets the release refuse to start before it reads or changes any data.
 """
 
 from __future__ import annotations
@@ -17,29 +17,30 @@ from cluster.consensus.log.storage import FILES, write_file
 from cluster.machine.levels import Support, refusal
 
 FILE = "feature-level.json"
-CURE = "move it away, the level is in the log, too"
+ADVICE = "move it away and start the node again, because the log also records the feature level"
 
 log = logging.getLogger("quorate.levels")
 
 
 class LevelError(Exception):
-    """This release must not touch the folder; names the folder and the fix."""
+    """This release must not use the data folder. The message names the folder and the fix."""
 
 
 class _Note(msgspec.Struct):
-    """`born` is the highest level that was known to the release that made the folder; 0: the folder
-    joined a cluster."""
+    """The contents of the level file. `born` is the highest level supported by the release that
+    created the folder, or 0 if the node joined an existing cluster."""
 
     level: int = 0
     born: int = 0
-    check: int | None = None  # None: written at feature level 4
+    check: int | None = None  # Checksum; None in files written at feature level 4.
 
     def sum(self) -> int:
         return crc32(f"{self.level} {self.born}".encode())
 
 
 class LevelFile:
-    """The note of one folder, for a release that knows levels up to `highest`."""
+    """Reads and writes one folder's level file, for a release that supports levels up to
+    `highest`."""
 
     def __init__(self, folder: Path, highest: int) -> None:
         self._folder = folder
@@ -48,22 +49,26 @@ class LevelFile:
         self._note = _Note()
 
     def read(self, *, joins: bool) -> None:
-        """Before anything else of the folder is looked at. Raises LevelError."""
+        """Read and validate the file. Call this before opening anything else in the folder. Raises
+        LevelError."""
         try:
             self._note = msgspec.json.decode(self._path.read_bytes(), type=_Note)
         except FileNotFoundError:
             is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
             self._note.born = self._highest if is_new else 0
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise LevelError(f"{self._path} cannot be read ({error}): {CURE}") from error
+            raise LevelError(f"{self._path} cannot be read ({error}): {ADVICE}") from error
         check = self._note.check
         if check is not None and check != self._note.sum():
-            raise LevelError(f"{self._path} is damaged: {CURE}")
+            raise LevelError(f"{self._path} is damaged: {ADVICE}")
         if too_new := refusal(self._note.level, self._highest):
-            doubt = ""
+            hint = ""
             if check is None:
-                doubt = f". {self._path} says so; if no such release ever ran here, {CURE}"
-            raise LevelError(f"cannot start on {self._folder}: {too_new}{doubt}")
+                hint = (
+                    f". This level comes from {self._path}; if no such release ever ran here, "
+                    f"{ADVICE}"
+                )
+            raise LevelError(f"cannot start on {self._folder}: {too_new}{hint}")
 
     def support(self, held: int) -> Support:
         return Support(self._highest, held=held, born=self._note.born)
@@ -74,7 +79,8 @@ class LevelFile:
             self.write()
 
     def write(self) -> None:
-        """Durable when this returns, unless the disk is full: the log knows the level, too."""
+        """Write the file durably. A failure is only logged, because the log also records the
+        level."""
         try:
             self._note.check = self._note.sum()
             write_file(FILES, self._path, msgspec.json.encode(self._note) + b"\n")

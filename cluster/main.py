@@ -23,19 +23,19 @@ from cluster.settings import Settings, SettingsError, without_credentials
 from cluster.vitals.descriptors import raise_limit, shortage
 from cluster.vitals.heap import share_one_heap
 
-# Rows are not tracked by the collector and nothing in the node forms cycles on the hot path, so
-# collections are rare; start-up garbage is frozen out of every later one. The first two generations
-# are small, because a collection stops the loop for a tenth of a microsecond per object or more.
+# The garbage collector does not track rows, and the hot path creates no cycles, so collections are
+# rare. Objects from start-up are frozen out of later collections. The first two generations are
+# kept small, because a collection blocks the event loop for at least 0.1 microseconds per object.
 GC_THRESHOLDS = (5_000, 4, 2_500)
-# So long may another thread, mostly that of the history, hold up the loop at each of its turns.
-# Python's own value is ten times as much.
+# The GIL switch interval: how long another thread (usually the history writer) can delay each
+# iteration of the event loop. Python's default is ten times as long.
 SWITCH_S = 0.0005
 
 log = logging.getLogger("quorate")
 
 
 class LogLines(logging.Formatter):
-    """Libraries log addresses as they are given them, with the password."""
+    """A log formatter that masks credentials in URLs, which libraries log unchanged."""
 
     def format(self, record: logging.LogRecord) -> str:
         return without_credentials(super().format(record))
@@ -63,7 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(settings: Settings) -> int:
     try:
         import uvloop
-    except ImportError:  # not to be had on this platform; asyncio's own loop does as well
+    except ImportError:  # uvloop is not available on every platform.
         return asyncio.run(_serve(settings))
     return uvloop.run(_serve(settings))
 
@@ -101,7 +101,8 @@ def _settle_memory() -> None:
 
 
 async def _start(node: Node, stop: asyncio.Event) -> bool:
-    """False if the node was asked to stop first: one that waits to be let in may wait for long."""
+    """Start the node. Return False if a stop signal came first, which is likely while a joining
+    node waits to be added to the cluster."""
     starting = asyncio.create_task(node.start())
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait([starting, stopping], return_when=asyncio.FIRST_COMPLETED)

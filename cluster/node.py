@@ -1,6 +1,8 @@
-"""One node: builds every part from settings, starts them in order and stops them in reverse.
+"""The `Node` class, which builds all parts of a node, starts them in order and stops them in
+reverse.
 
-The composition root. It decides nothing itself; to learn how the product works, read what it wires.
+This module is the composition root. It only wires parts together, so it is a good place to start
+reading.
 """
 
 from __future__ import annotations
@@ -80,18 +82,27 @@ HANDOVER_S = 2.0
 
 
 class Node:
-    """A member of a cluster (or a cluster of one). Use as an async context manager, or
-    `start()` and `stop()`. All methods belong to the event loop that started it.
+    """A member of a Quorate cluster, or a single-node cluster.
 
-    The process belongs to whoever embeds the node, so nothing here ends it. A node that cannot go
-    on (its disk broke, or it was removed from the cluster) logs why and stops: `failure` has the
-    reason, `ended()` waits for it. `on_fatal(why)` is called instead of that, and must end the
-    process. `on_stuck(why)` is called, from a thread, when the loop stands still for good; without
-    it this is only logged. `once_serving()` is called at the end of the start; what it takes counts
-    as no stall."""
+    Use it as an async context manager, or call `start()` and `stop()`. Call all methods on the
+    event loop that started the node.
 
-    highest_level = OWN.highest  # that this release knows
-    make_raft, open_history = RaftState, History.open  # simulations have their own
+    A node never exits the process that embeds it. If it cannot continue (its disk failed, or it was
+    removed from the cluster), it logs the reason and stops. `failure` then holds the reason, and
+    `ended()` returns it.
+
+    Args:
+        settings: The node's configuration.
+        clock: The source of time. The default is the system clock.
+        on_stuck: Called with a reason, from another thread, when the event loop has been blocked
+            for `loop_stall_exit_seconds`. Without it, the stall is only logged.
+        once_serving: Called at the end of `start()`. Its run time does not count as a stall.
+        on_fatal: Called with the reason when the node cannot continue, instead of the orderly stop.
+            It must exit the process.
+    """
+
+    highest_level = OWN.highest  # The highest feature level that this release supports.
+    make_raft, open_history = RaftState, History.open  # Simulations replace these.
 
     def __init__(
         self,
@@ -102,7 +113,7 @@ class Node:
         on_fatal: Callable[[str], None] | None = None,
     ) -> None:
         self.settings = settings
-        self.failure: str | None = None  # why it has stopped, or is about to, by itself
+        self.failure: str | None = None  # Set when the node stops because of a fatal error.
         self._on_fatal = on_fatal
         self._on_stuck = on_stuck
         self._once_serving = once_serving
@@ -120,7 +131,11 @@ class Node:
 
     @classmethod
     def from_toml(cls, path: str | Path) -> Self:
-        """Raises SettingsError for anything wrong in the file."""
+        """Create a node from the TOML settings file at `path`.
+
+        Raises:
+            SettingsError: The file cannot be read or has an invalid setting.
+        """
         return cls(Settings.from_toml(path))
 
     # -- building --------------------------------------------------------------------------------
@@ -165,10 +180,20 @@ class Node:
         if backup_scheduler is not None:
             watches.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
-        self.watches = Supervisor(watches, lambda actor: log.critical("%s is off", actor))
+        self.watches = Supervisor(
+            watches,
+            lambda actor: log.critical(
+                "the background task %s keeps crashing and is now off: see the errors above, "
+                "then restart this node",
+                actor,
+            ),
+        )
         self.metrics.add_gauges(self.clocks.gauges)
         self.metrics.add_gauge(
-            "clock_skew_seconds", "Another member's wall clock, ahead", "peer", self.clocks.skews_s
+            "clock_skew_seconds",
+            "How far another member's wall clock is ahead",
+            "peer",
+            self.clocks.skews_s,
         )
         self.archivist = Archivist(self.raft, self.history)
         sealer = Sealer(self.raft, settings)
@@ -211,7 +236,7 @@ class Node:
         self.metrics.add_source(leading.take)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
-        """The actor tree, as data."""
+        """Build the supervisor of the actors that run only on the leader."""
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
         self.dispatcher = Dispatcher(raft, proposer, registry, ready)
@@ -240,7 +265,7 @@ class Node:
         return consensus_config(self.settings, support, self._on_fatal or self._fail)
 
     def _gauges(self) -> dict[str, float]:
-        """What only this node can tell, for `/metrics`."""
+        """Return this node's own gauges for `/metrics`."""
         raft = self.raft
         gauges: dict[str, float] = {
             "raft_is_leader": raft.is_leader,
@@ -272,7 +297,7 @@ class Node:
         return gauges
 
     def _queues(self) -> dict[str, int]:
-        """What waits where."""
+        """Return the sizes of this node's internal queues and buffers, by name."""
         return {
             **self.leader_duties.waiting(),
             **self.watches.waiting(),
@@ -293,7 +318,8 @@ class Node:
             task.add_done_callback(self._stopping.discard)
 
     def _on_give_up(self, actor: str) -> None:
-        """A leader duty keeps crashing here: let another node try, then begin anew."""
+        """Handle a leader actor that keeps crashing: transfer leadership, or restart the actors if
+        this node remains leader."""
         task = asyncio.create_task(self._step_down(actor))
         self._stopping.add(task)
         task.add_done_callback(self._stopping.discard)
@@ -310,8 +336,13 @@ class Node:
     # -- life ------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recover from disk, join the cluster, serve. Raises NodeStartError."""
-        # Before anything is written: who starts a node by mistake shall not find a data folder.
+        """Recover from disk, join the cluster and start serving the API.
+
+        Raises:
+            NodeStartError: The node cannot start, for example because a port or the data folder is
+                in use.
+        """
+        # Check before writing anything, so that a mistaken start leaves no data folder behind.
         require_free(self.settings.listen, "listen")
         require_free(self.settings.http, "http")
         require_store(self.settings.backup_store)
@@ -353,7 +384,7 @@ class Node:
             log.warning(hint)
         self._is_up = True
         self._once_serving()
-        self.vitals.watch()  # not before: reading from disk and building the API take their time
+        self.vitals.watch()  # Start last, so that slow start-up work is not reported as a stall.
 
     async def _abandon(self) -> None:
         if hasattr(self, "history"):
@@ -361,11 +392,17 @@ class Node:
             await self.history.close()
 
     async def ready(self, timeout_s: float | None = 30.0) -> None:
-        """Wait until a leader is known and this node has caught up.
+        """Wait until a leader is known and this node has caught up with the log.
 
-        Raises TimeoutError, which says what is missing; with None it waits for as long as that
-        takes. Raises NodeStartError if the node stops meanwhile. Whoever embeds a node need not
-        wait: clients and workers do so by themselves."""
+        Calling this is optional, because clients and workers wait for the cluster themselves.
+
+        Args:
+            timeout_s: How long to wait, in seconds. None waits without limit.
+
+        Raises:
+            TimeoutError: The node is not ready in time. The message says what is missing.
+            NodeStartError: The node stopped before it was ready.
+        """
         joining = asyncio.ensure_future(self.raft.joined())
         ending = asyncio.ensure_future(self._ended.wait())
         try:
@@ -381,13 +418,17 @@ class Node:
             raise NodeStartError(self.failure or "the node was stopped before it was ready")
 
     async def ended(self) -> str | None:
-        """Wait until the node has stopped: why, if it did so by itself, None if it was asked to."""
+        """Wait until the node has stopped.
+
+        Returns:
+            The fatal error that stopped the node, or None if it was asked to stop.
+        """
         await self._ended.wait()
         return self.failure
 
     def _fail(self, reason: str) -> None:
-        """Consensus cannot go on. This replica takes part no more from here on, as if its process
-        had ended; the rest is closed in order."""
+        """Handle a fatal consensus error. The replica leaves Raft at once, as if it had crashed,
+        and the other parts then close in order."""
         if self.failure is None:
             self.failure = reason
             log.critical("this node stops: %s", reason)
@@ -397,15 +438,16 @@ class Node:
         try:
             self.raft.leave_at_once()
         finally:
-            if self._is_up:  # else `start()` is under way, and will see it
+            if self._is_up:  # Otherwise `start()` is still running and will see the failure.
                 self._close_once()
 
     async def drain(self) -> None:
-        """Stop being ready and hand leadership over, if somebody can take it."""
+        """Fail the readiness check, then transfer leadership if this node is the leader."""
         self.services.draining = True
-        await asyncio.sleep(self.settings.unready_seconds)  # load balancers turn away meanwhile
+        await asyncio.sleep(self.settings.unready_seconds)  # Give load balancers time to notice.
         if self.raft.is_leader and self.raft.consensus.peers():
-            # A healthy follower takes over in milliseconds; when all nodes stop at once none will.
+            # A healthy follower takes over in milliseconds. If all nodes stop together, none will,
+            # so the wait is short.
             timeout_s = min(self.settings.drain_seconds, HANDOVER_S)
             try:
                 leader = await self.raft.transfer(None, round(timeout_s * 1000))
@@ -416,7 +458,7 @@ class Node:
                 log.log(level, "leadership was not handed over: %s", error)
 
     async def stop(self) -> None:
-        """Drain and stop; idempotent, and returns when it is done, whoever began."""
+        """Drain and stop the node. Repeated and concurrent calls all return once it has stopped."""
         if self._started:
             self._close_once()
         if self._closing is not None:
@@ -433,9 +475,10 @@ class Node:
                 await self.drain()
             self.services.draining = True
             self.leader_watch.stop()
-            await self.leader_duties.stopped()  # or it takes workers that it cuts off for dead
+            # Stop these first, or the detector would treat disconnected workers as dead.
+            await self.leader_duties.stopped()
             await self.serving.stop()
-            await self.leader_duties.stopped()  # it may have been elected meanwhile
+            await self.leader_duties.stopped()  # The node may have been elected meanwhile.
             await self.watches.stopped()
             await self.peer_clocks.close()
             await asyncio.gather(*self._stopping, return_exceptions=True)
@@ -446,7 +489,7 @@ class Node:
         except Exception:
             if self.failure is None:
                 raise
-            log.exception("what was left of this node did not close well")  # on a broken disk
+            log.exception("the failed node did not shut down cleanly")  # Likely on a broken disk.
         finally:
             self._ended.set()
 

@@ -1,8 +1,9 @@
-"""When a schedule fires, as data: what the API reads, the log carries and `policy/timing` computes.
+"""The data types that describe when a schedule fires.
 
-Stands below everything, because the machine stores a plan that it never looks into. Whether a plan
-makes sense is decided by `policy.timing.check`, once, before it is committed. Everything here is
-frozen; fields are appended with defaults, never reordered: old logs must replay.
+The API builds a `Plan`, the log carries it, and `policy/timing` computes fire times from it. This
+module is in the lowest layer because the state machine stores plans without interpreting them.
+`policy.timing.check` validates a plan once, before it is committed. All types are frozen. Append
+new fields with defaults and never reorder fields, because old logs must replay.
 """
 
 from __future__ import annotations
@@ -13,19 +14,20 @@ from msgspec import Meta, Struct
 
 from quorate.wire.parsing import limits
 
-# The decoder holds these bounds, so that no sum of a few of them leaves the int64 of wheel and
-# snapshot: a command with a larger number is refused alone and changes nothing.
+# The decoder enforces these bounds, so that a sum of a few values fits the int64 of the timer wheel
+# and of snapshots. A command with a larger number is rejected on its own and changes nothing.
 TIME_MS_MAX = 1 << 53  # the year 287,396
 COUNT_MAX = limits.COUNT_MAX
 Ms = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
-Id = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]  # restored clusters begin far above any count
+# Restored clusters start at ids far above COUNT_MAX.
+Id = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
 
-KEY_BUCKET_MS = 1_000  # keys expire in whole seconds, so that many share a timer
+KEY_BUCKET_MS = 1_000  # Keys expire on whole seconds, so that many keys share one timer.
 
 
 def key_bucket(expires_ms: int) -> int:
-    """The second at which what expires then is forgotten."""
+    """Round an expiry time up to the next whole second, when the key is removed."""
     return -(-expires_ms // KEY_BUCKET_MS) * KEY_BUCKET_MS
 
 
@@ -34,9 +36,11 @@ CATCHUP_MAX_DEFAULT = 100
 
 
 class Trigger(Struct, array_like=True, frozen=True, gc=False):
-    """One source of instants: an expression, an interval or a list of times; exactly one is set.
+    """One source of fire times: a cron expression, an interval or a list of timestamps.
 
-    An interval names anchor, anchor + every, anchor + 2 every ...: nothing before its anchor."""
+    Exactly one of them is set. An interval fires at `anchor_ms`, `anchor_ms + every_ms` and so on,
+    and never before its anchor.
+    """
 
     cron: str = ""
     every_ms: Ms = 0
@@ -45,9 +49,11 @@ class Trigger(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Window(Struct, array_like=True, frozen=True, gc=False):
-    """A part of the local day, [start, end) in seconds; an end at or before the start is tomorrow.
+    """A daily time window [start, end), in seconds since local midnight.
 
-    `weekdays` (0 is Monday; none means all) are those of the day on which it opens."""
+    An end at or before the start falls on the next day. `weekdays` lists the days on which the
+    window opens (0 is Monday; empty means every day).
+    """
 
     start_s: Count
     end_s: Count
@@ -55,24 +61,28 @@ class Window(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Span(Struct, array_like=True, frozen=True, gc=False):
-    """A stretch of absolute time, [from, until)."""
+    """An interval of absolute time, [from, until)."""
 
     from_ms: Ms
     until_ms: Ms
 
 
 class Plan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
-    """All of what decides when a schedule fires, except the days inside the calendars it names.
+    """Everything that determines when a schedule fires, except the dates in the calendars that it
+    names.
 
-    What the triggers name together, without what `unless` names; read in `timezone`; moved or
-    dropped by calendars, windows and blackouts; within [start, end); spread by the jitter."""
+    The fire times are the union of `triggers` minus the times in `unless`, evaluated in `timezone`.
+    Calendars, windows and blackouts then move or drop times. The result is limited to [start, end)
+    and spread by the jitter.
+    """
 
     triggers: tuple[Trigger, ...]
     unless: tuple[Trigger, ...] = ()
     timezone: str = "UTC"
-    gap: str = "run"  # or "skip", "shift": a local time that the zone leaves out
-    repeat: str = "first"  # or "second", "both": a local time that the zone has twice
-    dst_explicit: bool = False  # False: jobs with a wildcard follow real time instead
+    gap: str = "run"  # or "skip", "shift": for a local time that a DST change skips
+    repeat: str = "first"  # or "second", "both": for a local time that a DST change repeats
+    # If False, cron expressions with a wildcard follow real time and ignore `gap` and `repeat`.
+    dst_explicit: bool = False
     calendars: tuple[str, ...] = ()
     on_holiday: str = "run"  # or "skip", "previous", "next"
     windows: tuple[Window, ...] = ()
@@ -80,15 +90,16 @@ class Plan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     blackouts: tuple[Span, ...] = ()
     blackout_windows: tuple[Window, ...] = ()
     start_ms: Ms = 0
-    end_ms: Ms = 0  # 0: none
+    end_ms: Ms = 0  # 0 means no end.
     jitter_ms: Ms = 0
-    catchup: str = "one"  # or "skip", "all": runs missed while nobody could launch them
+    catchup: str = "one"  # or "skip", "all": for runs missed while the cluster was down
     catchup_window_ms: Ms = CATCHUP_WINDOW_MS_DEFAULT
     catchup_max: Count = CATCHUP_MAX_DEFAULT
 
 
 class Missed(Struct, array_like=True, frozen=True, gc=False):
-    """`count` occurrences in a row that are not launched, for one reason. Nominal times."""
+    """A run of `count` consecutive occurrences that were not launched, all for the same reason. The
+    times are the nominal fire times."""
 
     reason: str
     first_ms: Ms

@@ -1,4 +1,5 @@
-"""What must hold before a node starts: its addresses are free, what its settings need is there."""
+"""Checks before a node starts: its ports are free, and its data folder, TLS files and backup store
+are usable."""
 
 from __future__ import annotations
 
@@ -12,16 +13,16 @@ from cluster.consensus.log.storage import FILES
 from cluster.consensus.members.identity import decode_identity
 from cluster.settings import parse_address
 
-# Whoever embeds a node reads this among the messages of another program.
+# These name Quorate, because an embedded node's errors appear among another program's messages.
 PURPOSES = {"listen": "Quorate's other nodes", "http": "Quorate's API"}
 
 
 class NodeStartError(Exception):
-    """The node cannot start; one line that names the file or port and the fix."""
+    """The node cannot start. The one-line message names the file or port and the fix."""
 
 
 def require_free(address: str, flag: str) -> None:
-    """Raises NodeStartError when another program has the address."""
+    """Raise NodeStartError if the address cannot be bound."""
     host, port = parse_address(address, flag)
     try:
         family, kind, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -36,7 +37,7 @@ def require_free(address: str, flag: str) -> None:
 
 
 def prepare_folder(config: ConsensusConfig) -> None:
-    """Makes the data folder, once it is known that the node may use it and can speak TLS. Raises
+    """Validate the TLS files, create the data folder and check that this node may use it. Raises
     NodeStartError."""
     try:
         if config.tls is not None:
@@ -52,9 +53,11 @@ def prepare_folder(config: ConsensusConfig) -> None:
 
 
 def require_own(data: Path, node_id: str) -> None:
-    """Raises NodeStartError when the folder is another node's, or in use. Asked before the history
-    in it is opened, which folds what a killed node left beside it; consensus asks again, and keeps
-    the lock."""
+    """Raise NodeStartError if the folder belongs to another node or is locked.
+
+    This runs before the history database is opened, because opening it checkpoints the write-ahead
+    log that a killed node left. Consensus repeats the check later and keeps the lock.
+    """
     folder = DataFolder(FILES, data, node_id)
     try:
         folder.open()
@@ -65,7 +68,7 @@ def require_own(data: Path, node_id: str) -> None:
 
 
 def owner_of(data: Path) -> str | None:
-    """The address of the node that a data folder belongs to, None if it is new. Raises
+    """Return the address of the node that owns a data folder, or None if the folder is new. Raises
     NodeStartError."""
     try:
         return decode_identity((data / IDENTITY_FILE).read_bytes(), str(data)).node_id
@@ -78,7 +81,7 @@ def owner_of(data: Path) -> str | None:
 
 
 def require_store(address: str) -> None:
-    """Raises NodeStartError when nothing is installed that knows such an address."""
+    """Raise NodeStartError if no installed package supports the backup store's URL scheme."""
     if not address:
         return
     from cluster.backup.store import require_known

@@ -1,7 +1,7 @@
-"""The replicated state: joins the machine (what a batch means) and consensus (in which order).
+"""Connects the state machine, which applies batches of commands, to Raft, which orders them.
 
-One replicated entry point, a batch. Whoever wants to know what changed subscribes to effects; this
-module does not know actors, HTTP or any single command.
+Every log entry is one batch. Other parts learn about changes by subscribing to effects. This module
+knows nothing about actors, HTTP or individual commands.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
 EPOCH_RETRY_S = 0.02
-LARGE_STATE_BYTES = 16 << 20  # of step results; above this, old log entries go to disk as well
+# With more step results than this, old log entries also spill to disk.
+LARGE_STATE_BYTES = 16 << 20
 
 EntryListener = Callable[[int, int, bytes], None]
 BatchCallback = Callable[[ProposalOutcome, Any], None]
@@ -48,16 +49,19 @@ def _report_bug(bug: Exception) -> None:
 
 
 def _dispose(state: State) -> None:
-    """Frees a replaced state in small parts, so that other threads get their turns."""
+    """Free a replaced state in small steps, so that other threads can take the GIL."""
     state.tables.jobs.clear_slowly()
     functions = state.tables.functions.by_job
     while functions:
-        functions.popitem()  # Its scratch files go with the last reference.
+        functions.popitem()  # Its scratch files are closed with the last reference.
 
 
 class RaftState:
-    """One node's replica. `is_leader` only once this leader's epoch is committed and applied, so
-    that everything acknowledged before is visible here."""
+    """One node's replica of the state machine.
+
+    `is_leader` becomes true only after the first entry of this leader's epoch (Raft term) is
+    applied, so that all earlier acknowledged writes are visible in `state`.
+    """
 
     def __init__(
         self,
@@ -68,8 +72,8 @@ class RaftState:
         support: Support = OWN,
         level: int = BASE_LEVEL,
     ) -> None:
-        """`make_consensus(config, machine, on_role)`: simulation puts its own in, and may begin at
-        another `level`."""
+        """Create the replica. A simulation can pass its own `make_consensus(config, machine,
+        on_role)` and start at another feature `level`."""
         Strictness.report = _report_bug
         self.state = State()
         self.support = support
@@ -82,7 +86,7 @@ class RaftState:
         self._whole = asyncio.Event()
         self._whole.set()
         self.is_leader = False
-        self.hands_over = False  # leadership, because it was asked to
+        self.hands_over = False  # True while a requested leadership transfer is in progress.
         self.epoch = 0
         self.listener_errors_total = 0
         self._clock = clock
@@ -92,7 +96,8 @@ class RaftState:
         self._restored: list[Callable[[State], None]] = []
         self._preparing: list[Callable[[State], Callable[[], None]]] = []
         self._level_listeners: list[Callable[[int], None]] = []
-        self._setbacks = 0  # of replicated time, as far as projections and leader duties know
+        # How many rewinds of cluster time the projections and leader actors have been told about.
+        self._setbacks = 0
         self._leadership: list[Callable[[bool], None]] = []
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._epoch_gates: list[Callable[[], bool]] = []
@@ -102,62 +107,67 @@ class RaftState:
     # -- subscriptions ---------------------------------------------------------------------------
 
     def on_effects(self, listener: EffectsListener, *kinds: str, in_parts: bool = False) -> None:
-        """`listener(effects, index)` after every batch that had effects of these kinds, or of any
-        without kinds, on every node, replay included; `in_parts`: thousands of jobs at a time."""
+        """Call `listener(effects, index)` after every batch that has effects of the given kinds (of
+        any kind if none is given), on every node and also during replay. With `in_parts`, large
+        effects are delivered a few thousand jobs at a time."""
         self._listeners.add(listener, kinds, in_parts=in_parts)
 
     def on_entry(self, listener: EntryListener) -> None:
-        """`listener(index, digest after it, entry)` for every batch in the log, replay included."""
+        """Call `listener(index, digest, entry)` after every applied batch, also during replay."""
         self._entry_listeners.append(listener)
 
     def on_restored(self, listener: Callable[[State], None]) -> None:
-        """Called when a snapshot replaced the whole state."""
+        """Call `listener(state)` when a snapshot has replaced the state."""
         self._restored.append(listener)
 
     def forget(self, entries: EntryListener, restored: Callable[[State], None]) -> None:
-        """These two hear nothing more."""
+        """Unsubscribe listeners that were added with `on_entry` and `on_restored`."""
         self._entry_listeners.remove(entries)
         self._restored.remove(restored)
 
     def on_level(self, listener: Callable[[int], None]) -> None:
-        """Called with the cluster's new feature level, also with one that ends this node."""
+        """Call `listener(level)` when the feature level changes, even if this release does not
+        support the new level and must stop."""
         self._level_listeners.append(listener)
 
     def before_restored(self, prepare: Callable[[State], Callable[[], None]]) -> None:
-        """For projections of the whole state: `prepare(state)` builds it aside, in any thread, what
-        it returns puts it in place."""
+        """Register a projection that is rebuilt when the state is replaced. `prepare(state)` builds
+        it, possibly in another thread, and returns a function that installs it."""
         self._preparing.append(prepare)
 
     def on_leadership(self, listener: Callable[[bool], None]) -> None:
-        """Called with True when this node leads and with False when it does no more."""
+        """Call `listener(True)` when this node becomes leader and `listener(False)` when that
+        ends."""
         self._leadership.append(listener)
 
     def on_leader(self, listener: Callable[[str | None], None]) -> None:
-        """Called on every node when another one leads than before, or none, with the base URL of
-        the leader's API if that is known."""
+        """Call `listener(url)` on every node when the leader changes. `url` is the base URL of the
+        leader's API, or None if there is no leader or its URL is unknown."""
         self._leader_listeners.append(listener)
 
     def hold_epoch(self, gate: Callable[[], bool]) -> None:
-        """As long as `gate()` is false this node, elected, does not lead yet: no time is stamped
-        into the log."""
+        """Keep this node, once elected, from acting as leader while `gate()` is false. It then
+        writes no timestamp to the log."""
         self._epoch_gates.append(gate)
 
     def before_truncation(self, gate: Callable[[int], Awaitable[None]]) -> None:
-        """`gate(index)` must return before the log up to `index` may be dropped."""
+        """Make log compaction up to `index` wait until `gate(index)` has returned."""
         self._truncate_gates.append(gate)
 
     # -- what consensus calls --------------------------------------------------------------------
 
     def apply(self, entry: bytes, index: int) -> object:
-        """Book one committed entry. Never raises: every node refuses a poisoned one alike."""
+        """Apply one committed entry. This never raises: every node rejects a malformed entry in the
+        same way."""
         return at_once(self.apply_in_steps(entry, index))
 
     def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
-        """The same; where it yields, jobs that the entry ended are neither live nor history."""
+        """Apply one committed entry, yielding to the event loop if it is large. At a yield, jobs
+        that the entry finished may be neither in the state nor in the history."""
         steps = self._apply(entry, index)
         try:
             next(steps)
-        except StopIteration as done:  # most take no steps
+        except StopIteration as done:  # Most entries never yield.
             return done.value
         self._whole.clear()
         try:
@@ -168,17 +178,21 @@ class RaftState:
 
     @property
     def is_whole(self) -> bool:
-        """Whether no entry is applied in part."""
+        """True unless an entry is partly applied."""
         return self._whole.is_set()
 
     async def whole(self) -> None:
-        """Wait until no entry is booked in part."""
-        while not self._whole.is_set():  # the next one may have begun before this one's turn came
+        """Wait until no entry is partly applied."""
+        while not self._whole.is_set():  # The next entry may start before this task resumes.
             await self._whole.wait()
 
     async def before_fork(self) -> None:
-        """The child gets a whole state. A fork takes as long as a slice of the log, and every page
-        that is written after it costs a copy: so the log goes on in the loop's next turn."""
+        """Wait until no entry is partly applied, so that the snapshot child sees a consistent
+        state.
+
+        A fork takes as long as one time slice of applying, and each page written afterwards is
+        copied. Applying therefore resumes in the next iteration of the event loop.
+        """
         await self.whole()
         self.consensus.wake()
 
@@ -194,7 +208,7 @@ class RaftState:
             return None
         results, effects = yield from apply_in_steps(self.state, batch)
         if self.state.level != self.feature_level:
-            self._take_level()
+            self._adopt_level()
         if self._is_refused:
             return None
         functions = self.state.tables.functions
@@ -207,7 +221,7 @@ class RaftState:
             else:
                 self._notify(*turn, index)
         if self.state.setbacks != self._setbacks:
-            self._begin_anew()
+            self._handle_time_rewind()
         for listener in self._entry_listeners:
             listener(index, self.state.digest, entry)
         return results
@@ -215,17 +229,17 @@ class RaftState:
     def _notify(self, concerned: Iterable[Concern], effects: Effects, index: int) -> None:
         is_strict = Strictness.raise_bugs
         for listener, kinds, _ in concerned:
-            told: Any = Asked(effects, kinds) if is_strict and kinds else effects
+            reported: Any = Asked(effects, kinds) if is_strict and kinds else effects
             try:
-                listener(told, index)
+                listener(reported, index)
             except Exception:
-                # A projection's bug must not stop the log; it is loud and counted.
+                # A bug in a listener must not stop the log, so it is logged and counted.
                 self.listener_errors_total += 1
                 log.exception("listener %r failed at log index %d", listener, index)
 
-    def _begin_anew(self) -> None:
-        """Time was set back, and jobs that were ready may wait again. Whoever remembers a moment,
-        or an order, forgets it as after a change of leader."""
+    def _handle_time_rewind(self) -> None:
+        """Handle a rewind of cluster time, after which ready jobs may be waiting again. Projections
+        are rebuilt and leader actors restart, to drop cached timestamps and orderings."""
         self._setbacks = self.state.setbacks
         moment = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
         log.warning("the cluster's time was set back to %s", moment.isoformat(" ", "seconds"))
@@ -235,9 +249,10 @@ class RaftState:
             self._resign()
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, self.epoch)
 
-    def _take_level(self) -> None:
-        """The cluster has been raised. A release that does not know the level must not go on: it
-        would apply something else than the others, or pass over what it cannot read."""
+    def _adopt_level(self) -> None:
+        """Adopt a new feature level. If this release does not support the level, the node must
+        stop, because it would diverge from the other replicas or skip commands that it cannot
+        read."""
         level = self.feature_level = self.state.level
         log.info("the cluster is at feature level %d", level)
         for listener in self._level_listeners:
@@ -250,8 +265,8 @@ class RaftState:
         return self.state.tables.functions.large.total > LARGE_STATE_BYTES
 
     def _on_disk_broken(self, why: str) -> None:
-        """From any thread. If a reducer was reading, this replica now differs from the others, so
-        it applies nothing more and writes no snapshot."""
+        """Stop after a scratch file failed; any thread may call this. If a reducer was reading the
+        file, this replica has diverged, so it applies no more entries and writes no snapshot."""
         if not self._is_refused:
             self._is_refused = self._is_broken = True
             self.consensus.fail_soon(why)
@@ -265,7 +280,8 @@ class RaftState:
         self.load(chunks)()()
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
-        """Builds a state aside, in any thread; the answer puts it in place, on the loop."""
+        """Load a snapshot into a new state, in any thread. The returned function installs that
+        state on the event loop, and in turn returns a function that frees the old state."""
         state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
         prepared = [prepare(state) for prepare in self._preparing]
 
@@ -277,7 +293,7 @@ class RaftState:
             for listener in self._restored:
                 listener(state)
             if state.level != self.feature_level:
-                self._take_level()
+                self._adopt_level()
             return partial(_dispose, old)
 
         return adopt
@@ -300,15 +316,16 @@ class RaftState:
             self._resign()
 
     def _open_epoch(self, term: int) -> None:
-        """A batch of the new term, mostly empty: once applied, this replica holds all that was
-        acked. A restored cluster's numbers depend on its life, which has to have its name."""
-        is_nameless = self.state.awaits_life and not self.consensus.is_leader_ready
-        if is_nameless or not all(gate() for gate in self._epoch_gates):
+        """Propose the first batch of a new term, which is usually empty. Once it is applied, this
+        replica has all acknowledged writes. A restored cluster first waits for its incarnation id,
+        because its job ids depend on it."""
+        awaits_incarnation = self.state.awaits_life and not self.consensus.is_leader_ready
+        if awaits_incarnation or not all(gate() for gate in self._epoch_gates):
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
             return
 
         def opened(outcome: ProposalOutcome, results: object) -> None:
-            # Refused: it was stamped before this node knew that time had been set back.
+            # The batch is rejected if it was stamped before this node saw a rewind of time.
             is_refused = isinstance(results, list) and Rejected.STALE_EPOCH in results
             if outcome is ProposalOutcome.APPLIED and self.epoch == term and not is_refused:
                 self.is_leader = True
@@ -334,7 +351,7 @@ class RaftState:
                 listener(False)
 
     def leave_at_once(self) -> None:
-        """This replica takes part no more, as if its process had ended."""
+        """Leave Raft immediately, as if the process had crashed."""
         self.epoch = 0
         self._resign()
         self.consensus.abort()
@@ -349,7 +366,7 @@ class RaftState:
         self.consensus.propose(entry, callback)
 
     @property
-    def now_ms(self) -> int:  # of an entry that is proposed now
+    def now_ms(self) -> int:  # The timestamp that an entry proposed now would get.
         return max(self._clock.now_ms(), self.state.now_ms)
 
     # -- facts -----------------------------------------------------------------------------------
@@ -372,13 +389,14 @@ class RaftState:
         return None
 
     def addresses(self) -> list[tuple[str, str | None]]:
-        """Every member with the base URL of its API, None while this node does not know it."""
+        """Return each member's id and the base URL of its API (None if unknown)."""
         others = [(each.id, api_url(each.meta) or None) for each in self.consensus.peers()]
         return sorted([(self.node_id, self.own_url), *others])
 
     @property
     def applied_index(self) -> int:
-        """The newest entry in `state`; one that came with a snapshot counts."""
+        """The index of the last entry reflected in `state`, whether applied or loaded in a
+        snapshot."""
         return max(self._applied_index, self.consensus.applied_index)
 
     @property
@@ -392,7 +410,7 @@ class RaftState:
 
     @property
     def health(self) -> Health:
-        """What keeps this member from doing its part."""
+        """The conditions, if any, that keep this member from taking part in Raft."""
         return health_of(self.consensus)
 
     async def joined(self) -> None:
@@ -403,41 +421,40 @@ class RaftState:
             await asyncio.sleep(JOIN_POLL_S)
 
     async def read_index(self, timeout_ms: int) -> int:
-        """Wait until `state` has all that was acknowledged before this call, on any member.
-
-        Raises ReadError at the latest after `timeout_ms`."""
+        """Wait until `state` includes every write acknowledged before this call (a linearizable
+        read). This works on any member. Raises ReadError within `timeout_ms`."""
         return await self.consensus.read_index(timeout_ms)
 
     def voters(self) -> tuple[str, ...]:
-        """The members that vote, as far as this node knows."""
+        """Return the ids of the voting members, as far as this node knows."""
         return self.consensus.members().voters
 
     @property
     def members_epoch(self) -> int:
-        """How often the members have changed, as far as this node knows."""
+        """The number of membership changes that this node knows of."""
         return self.consensus.members().epoch
 
     def folders(self) -> tuple[int, set[str]]:
-        """The data folders of all members, and of those that were removed: no other cluster has
-        one of them. With the epoch of the members as of what is applied here."""
+        """Return the applied membership epoch, and the ids of the data folders of all current and
+        removed members. No other cluster has any of these ids."""
         members = applied_members(self.consensus)
         found = {member.folder for member in members.members} | {f for _, f in members.removed}
         return members.epoch, found - {""}
 
     def levels(self) -> list[MemberLevels]:
-        """What the members told about the feature levels they know, this one among them."""
+        """Return the feature levels that each member, including this one, reports it supports."""
         peers = self.consensus.peers()
-        told = {peer.id: Support.read(peer.meta) for peer in peers if peer.connected}
-        told[self.node_id] = self.support
-        return [MemberLevels(each, told.get(each)) for each in self.consensus.members().ids]
+        reported = {peer.id: Support.read(peer.meta) for peer in peers if peer.connected}
+        reported[self.node_id] = self.support
+        return [MemberLevels(each, reported.get(each)) for each in self.consensus.members().ids]
 
     async def add_member(self, node_id: str, timeout_ms: int, *, is_learner: bool) -> None:
-        """Let a node in. Raises MembershipError; only the leader can do it."""
+        """Add a node to the cluster. Only the leader can do this. Raises MembershipError."""
         standing: Standing = "learner" if is_learner else "joining"
         await self.consensus.add_member(node_id, timeout_ms, standing)
 
     async def remove_member(self, node_id: str, timeout_ms: int) -> None:
-        """Take a node out for good. Raises MembershipError; only the leader can do it."""
+        """Remove a node permanently. Only the leader can do this. Raises MembershipError."""
         await self.consensus.remove_member(node_id, timeout_ms)
 
     async def transfer(self, target: str | None, timeout_ms: int = 5_000) -> str:

@@ -40,7 +40,8 @@ class ScratchError(OSError):
 
 
 class _File:
-    """`live_bytes` is the part of `size` to which a `Spilled` still refers."""
+    """One open scratch file. `live_bytes` is the part of `size` that a `Spilled` still refers
+    to."""
 
     __slots__ = ("__weakref__", "descriptor", "live_bytes", "scratch", "size")
 
@@ -76,7 +77,7 @@ class Spilled:
         return self._place & _LENGTH_MASK
 
     def __bytes__(self) -> bytes:
-        """Raises ScratchError."""
+        """Read the value from disk. Raises ScratchError."""
         file, size = self._file, len(self) + _CHECKSUM.size
         try:
             stored = os.pread(file.descriptor, size, self._place >> _LENGTH_BITS)
@@ -123,7 +124,8 @@ class Scratch:
         self._files: list[weakref.ref[_File]] = []  # The last one is being filled.
 
     def write(self, values: Sequence[SupportsBytes]) -> list[Spilled]:
-        """For any thread. Raises OSError; then nothing has changed for the caller."""
+        """Write the values; any thread may call this. On OSError, nothing changes for the
+        caller."""
         written: list[Spilled] = []
         with self._writing:
             some, size = list[bytes](), 0
@@ -158,7 +160,7 @@ class Scratch:
         return file
 
     def usage(self) -> tuple[int, int]:
-        """The bytes of all files, and how many of them are garbage."""
+        """Return the total size of all files and the size of their garbage, in bytes."""
         files = [file for each in self._files if (file := each()) is not None]
         size = sum([file.size for file in files])
         return size, size - sum([file.live_bytes for file in files])

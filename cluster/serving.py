@@ -1,7 +1,5 @@
-"""What a node listens with for clients and workers: HTTP server and acceptor.
-
-Opens them in one order, and closes them in the other.
-"""
+"""Starts and stops the node's API port: the connection acceptor and the aiohttp server behind
+it."""
 
 from __future__ import annotations
 
@@ -23,12 +21,12 @@ from cluster.machine.access.keys import Key
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, parse_address
 
-# Where these servers listen unless they are told otherwise, and so does a node.
+# These web servers have the same default port as a node's API.
 WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
 
 
 class Serving:
-    """Of one node, once."""
+    """Runs one node's API servers. An instance can be started only once."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -36,16 +34,16 @@ class Serving:
         self._runner: web.AppRunner | None = None
         self._acceptor: Acceptor | None = None
         self._tls: ServerCertificate | None = None
-        self._look: asyncio.TimerHandle | None = None
+        self._refresh_timer: asyncio.TimerHandle | None = None
         self._notice: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Raises NodeStartError."""
+        """Open the API port. Raises NodeStartError."""
         settings = self._settings
         host, port = parse_address(settings.http, "http")
         self._tls = ServerCertificate.of(settings)
         first_key = _key_in(settings.access_key_file, NAME)
-        lost = _key_in(settings.access_recovery_key_file, RECOVERY)
+        recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY)
         app = build_app(self._services)
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
         await self._runner.setup()
@@ -53,26 +51,27 @@ class Serving:
         self._acceptor = Acceptor(self._services, self._runner.server, app[SUBMISSIONS])
         try:
             await self._acceptor.open(host, port, self._tls)
-            self._look_at_files()
-            self._notice = asyncio.create_task(self._see_to_keys(first_key, lost))
+            self._refresh_certificate()
+            self._notice = asyncio.create_task(self._set_up_access_keys(first_key, recovery_key))
         except OSError as error:
             raise NodeStartError(
                 f"cannot listen on http {settings.http}: {error.strerror}; "
                 "stop what uses that port or choose another with --http or QUORATE_HTTP"
             ) from error
 
-    async def _see_to_keys(self, first: Key | None, lost: Key | None) -> None:
+    async def _set_up_access_keys(self, first: Key | None, recovery_key: Key | None) -> None:
         if first is not None:
             await ask_for_keys(self._services, first)
-        if lost is not None:
-            await recover(self._services, lost)
+        if recovery_key is not None:
+            await recover(self._services, recovery_key)
         await log_notice(self._services)
 
     async def stop(self) -> None:
-        """What is under way is answered. The ordinary server ends last: it gets what the others
-        cannot answer any more, such as submissions after leadership was handed over."""
-        if self._look is not None:
-            self._look.cancel()
+        """Finish requests in flight and close the port. The aiohttp server stops last, because the
+        fast path passes it the requests that it can no longer answer, such as submissions after a
+        leadership transfer."""
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
         if self._notice is not None:
             self._notice.cancel()
         if self._runner is None:
@@ -81,14 +80,16 @@ class Serving:
             await self._acceptor.close(self._settings.drain_seconds)
         await self._runner.cleanup()
 
-    def _look_at_files(self) -> None:
+    def _refresh_certificate(self) -> None:
         if self._tls is not None:
             self._tls.refresh()
-            self._look = asyncio.get_running_loop().call_later(LOOK_S, self._look_at_files)
+            self._refresh_timer = asyncio.get_running_loop().call_later(
+                LOOK_S, self._refresh_certificate
+            )
 
     @property
     def submitted_total(self) -> int:
-        """Requests that fast connections have answered."""
+        """The number of submissions that the HTTP fast path has answered."""
         return self._acceptor.submitted_total if self._acceptor is not None else 0
 
 
@@ -97,13 +98,13 @@ def _key_in(file: Path | None, setting: str) -> Key | None:
 
 
 def port_hint(settings: Settings, modules: Collection[str] = sys.modules.keys()) -> str | None:
-    """A web server that carries a node opens its own port after the node's, and names nobody when
-    that is taken. So the node says beforehand who has it."""
+    """Return a warning if the node has the default port of a web server in the same process. That
+    server binds its port later, and its error would not say who holds the port."""
     server = next((name for name in WEB_SERVERS if name in modules), None)
     if server is None or settings.http != Settings().http:
         return None
     return (
-        f"Quorate's API has {settings.http}, which is also where {server} listens by default: if "
-        f"that finds its port in use, start it with another one, or give Quorate another address "
-        "(http in its settings, or QUORATE_HTTP)"
+        f"Quorate's API has {settings.http}, which is also where {server} listens by "
+        f"default: if {server} finds its port in use, start it on another port, or give "
+        "Quorate another address (http in its settings, or QUORATE_HTTP)"
     )

@@ -1,11 +1,12 @@
-"""Keeps the large results of steps on disk instead of in memory.
+"""Keeps large step results of durable functions on disk instead of in memory.
 
-The state machine books a record with its value, as the log has it. Afterwards this store writes the
-value to a scratch file and replaces it, in the record, by a `Spilled` of the same content. The
-machine sees the same length and the same bytes in both, and so does a snapshot. So replicas stay
-equal whichever values each has spilled, and snapshot and journal remain the only durable copies.
+The state machine stores each step record with its value, as it appears in the log. This store later
+writes the value to a scratch file and replaces it in the record with a `Spilled` of the same
+content. The state machine and snapshots see the same length and bytes either way. Replicas
+therefore stay equal whichever values each has spilled, and snapshot and journal remain the only
+durable copies.
 
-Values are written as the log has them, so those of an encrypted tenant stay encrypted.
+Values are written as they appear in the log, so an encrypted tenant's values stay encrypted.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from cluster.scratch import Scratch, Spilled
 
 log = logging.getLogger("quorate.steps")
 
-# Values are written when this many bytes of them have come. A function that has finished by then
-# never touches the disk, and neither does a small cluster.
+# Values are written once this many bytes have accumulated. Results of functions that finish before
+# then never reach the disk, and a small cluster writes none.
 RESIDENT_BYTES = 8 << 20
 BACKLOG_BYTES_MAX = 48 << 20  # If more than this waits for the disk, the log waits too.
-UNWRITTEN_BYTES_MAX = 1 << 30  # of a snapshot that is loaded while the disk takes nothing
-GARBAGE_BYTES_MIN = 128 << 20  # before files are compacted
+UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
+GARBAGE_BYTES_MIN = 128 << 20  # Files are compacted only above this much garbage.
 RECORDS_AT_ONCE = 2_000
 RETRY_SECONDS = 10.0
 
 
-# The value of this record, at this place among the records of this row, is to be written.
+# A record whose value is to be written: its function, its position there, and the record.
 _Move = tuple[Function, int, Record]
 
 
@@ -68,7 +69,7 @@ def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
 
 
 async def with_values(records: Sequence[Record]) -> list[Record]:
-    """The same records with their values in memory. A thread reads them. Raises ScratchError."""
+    """Return the records with spilled values read back, in a thread. Raises ScratchError."""
     if not any(isinstance(record.value, Spilled) for record in records):
         return [*records]
     return await asyncio.to_thread(
@@ -77,7 +78,8 @@ async def with_values(records: Sequence[Record]) -> list[Record]:
 
 
 class StepStore:
-    """`on_broken(why)` is called, from any thread, when a value cannot be read back."""
+    """Spills large step results to scratch files and compacts those files. `on_broken(why)` is
+    called, from any thread, when a value cannot be read back."""
 
     def __init__(
         self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
@@ -85,13 +87,13 @@ class StepStore:
         self._scratch = Scratch(folder, on_broken)
         self._task: asyncio.Task[None] | None = None
         self._is_failing = False
-        self._garbage_left = 0  # by the last compaction
+        self._garbage_left = 0  # Garbage bytes that the last compaction left.
 
     # -- a state that no event loop uses ---------------------------------------------------------
 
     def spill_now(self, table: Functions) -> None:
-        """Writes in the calling thread, if enough has gathered. If the disk takes nothing, the
-        values stay in memory. Raises OSError when these are too many."""
+        """Spill values in the calling thread, if enough have accumulated. If the write fails, they
+        stay in memory; above UNWRITTEN_BYTES_MAX, this raises OSError."""
         if table.fresh_bytes < RESIDENT_BYTES:
             return
         try:
@@ -112,7 +114,8 @@ class StepStore:
     # -- the state of a running node -------------------------------------------------------------
 
     def after_entry(self, table: Functions) -> None:
-        """Starts the work that is due. Call it on the event loop, between two entries."""
+        """Start spilling or compaction if it is due. Call this on the event loop, between
+        entries."""
         if table.fresh_bytes >= BACKLOG_BYTES_MAX and not self._is_failing:
             try:  # A replay can be faster than the disk.
                 self._spill_all(table)

@@ -1,31 +1,29 @@
-"""A hierarchical timing wheel: every timer of the machine, because time must be part of the state.
+"""A hierarchical timing wheel that holds all timers of the replicated state machine.
 
-Pure. It never reads a clock and never sleeps: the caller says what time it is, and gets back what
-is due. It refuses to know what a timer means, and it promises no order beyond "due time, then
-insertion". A node restored from a snapshot inserts its timers in another order than the node that
-lived through them: whoever must be equal on every replica sorts timers of the same millisecond by
-its own key.
+The wheel never reads a clock or sleeps: the caller passes in the time and gets back the due timers.
+It does not interpret payloads, and it orders timers only by due time and then by insertion. A node
+restored from a snapshot inserts timers in a different order than a node that applied the log. Code
+that must be deterministic across replicas therefore sorts timers of the same millisecond by its own
+key.
 
-Theory. Time is a number of milliseconds cut into groups of eight bits; level n of the wheel looks
-at group n and has one slot for each of its 256 values. A timer lives on the level of the highest
-group in which its due time differs from now (one XOR and one bit_length). From this follows:
+Time is a number of milliseconds, split into groups of eight bits. Level n of the wheel has one slot
+for each of the 256 values of group n. A timer is stored on the level of the highest group in which
+its due time differs from now (one XOR and one bit_length). As a result:
 
-* all slots of a level lie ahead of now, and all of level n is earlier than anything on level n + 1,
-  so the next thing to happen is the lowest bit of the lowest level that is not empty: a jump over a
-  quiet year costs as much as one over a quiet millisecond;
-* two timers of the same due time are in the same slot at any moment, so insertion order survives
-  every cascade for free and needs no sequence number;
-* a timer's slot follows from its due time and now, so a handle needs no position: cancelling
-  computes it again.
+* All occupied slots lie in the future, and all of level n is earlier than level n + 1. The next
+  timer is in the lowest slot of the lowest occupied level, so skipping an idle year costs as much
+  as skipping an idle millisecond.
+* Two timers with the same due time always share a slot, so insertion order survives every cascade
+  without a sequence number.
+* A timer's slot follows from its due time and now, so a handle stores no position.
 
-A slot is a dict used as an ordered set, as only that takes both an append and the removal of any
-member in constant time. Handles are not tracked by the cyclic collector, and a dict of untracked
-keys is not tracked either, so a million timers cost it nothing. The price: a payload that leads
-back to its own handle is never freed, unless its owner drops the handle when the timer fires or is
-cancelled.
+A slot is a dict used as an ordered set, which gives constant-time append and removal. The cyclic
+garbage collector tracks neither the handles nor a dict of untracked keys, so a million timers cost
+it nothing. In exchange, a payload that refers to its own handle is never freed unless its owner
+drops the handle when the timer fires or is cancelled.
 
-After the hashed and hierarchical wheels of Varghese and Lauck (1987); the XOR is that of tokio's
-time driver.
+The design follows the hashed and hierarchical wheels of Varghese and Lauck (1987). The XOR comes
+from tokio's time driver.
 """
 
 from collections.abc import Generator
@@ -48,7 +46,7 @@ _by_due_ms = attrgetter("due_ms")
 
 
 class Timer(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """A handle: compared and hashed by identity, valid until the timer is returned or cancelled."""
+    """A timer handle. It is compared by identity, and is valid until it fires or is cancelled."""
 
     due_ms: int
     payload: object
@@ -64,23 +62,24 @@ class TimerWheel:
             raise ValueError(f"now_ms {now_ms} is negative: the wheel counts from zero")
         self._now_ms = now_ms
         self._count = 0
-        self._overdue: dict[Timer, None] = {}  # inserted too late: the next advance returns them
+        self._overdue: dict[Timer, None] = {}  # Timers that were already due when inserted.
         self._slots: list[dict[Timer, None]] = [{} for _ in range(LEVELS * SLOTS_PER_LEVEL)]
         self._occupied = [0] * LEVELS  # one bit per slot that is not empty
-        self._quiet_until_ms = UNKNOWN_MS  # no slot that is not empty begins earlier
+        self._quiet_until_ms = UNKNOWN_MS  # No occupied slot starts before this time.
 
     @property
     def now_ms(self) -> int:
-        """The latest time told to `advance`."""
+        """The latest time that was passed to `advance` or `skip_to`."""
         return self._now_ms
 
     def __len__(self) -> int:
         return self._count
 
     def skip_to(self, now_ms: int) -> bool:
-        """Moves time on if surely nothing is due by then; False if only `advance` can tell.
+        """Advance the time and return True if no timer can be due by then. On False, call
+        `advance`.
 
-        Most log entries find nothing due, and `advance` would cost them ten times as much.
+        Most log entries find no timer due, and `advance` would cost them ten times as much.
         """
         if now_ms >= self._quiet_until_ms:
             return False
@@ -97,13 +96,14 @@ class TimerWheel:
             raise OverflowError(f"due_ms {due_ms} is beyond the wheel's range, {DUE_MS_MAX}")
         timer = Timer(due_ms, payload)
         self._count += 1
-        if due_ms < self._quiet_until_ms:  # slots do not overlap: a later timer's begins later
+        # Slots do not overlap, so a later timer cannot lower the bound.
+        if due_ms < self._quiet_until_ms:
             self._quiet_until_ms = UNKNOWN_MS
         now_ms = self._now_ms
         if due_ms <= now_ms:
             self._overdue[timer] = None
             return timer
-        # `_place` once more: this runs for every job on every node, and a call costs a fifth.
+        # This inlines `_place`: it runs for every job on every node, and a call would add a fifth.
         shift = ((due_ms ^ now_ms).bit_length() - 1) & SHIFT_MASK
         index = (due_ms >> shift) & INDEX_MASK
         slot = self._slots[shift << SHIFT_TO_SLOT | index]
@@ -144,8 +144,9 @@ class TimerWheel:
                 return sorted(done.value, key=_by_due_ms)
 
     def advance_in_steps(self, now_ms: int) -> Generator[None, None, list[Timer]]:
-        """The same, but only timers of equal due times are in order. Where it yields, thousands
-        were moved closer: others may look at the wheel then, and nobody may change it."""
+        """Advance like `advance`, but yield after every few thousand cascaded timers. In the
+        result, only timers with equal due times are ordered. At a yield, the wheel may be read but
+        not changed."""
         due = [*self._overdue]
         self._overdue.clear()
         self._quiet_until_ms = UNKNOWN_MS
@@ -181,8 +182,8 @@ class TimerWheel:
         return None
 
     def next_timers(self, most: int) -> list[Timer]:
-        """The earliest timer and some of those that follow it, in the order of their due times;
-        none if these are more than `most`."""
+        """Return the timers of the earliest slot by due time, or [] if there are more than
+        `most`."""
         if self._overdue:
             near = self._overdue
         else:
@@ -194,7 +195,8 @@ class TimerWheel:
         return sorted(near, key=_by_due_ms) if len(near) <= most else []
 
     def near(self, until_ms: int) -> list[list[Timer]]:
-        """All timers that are due by then, in no order, and some that are due later."""
+        """Return, slot by slot and unsorted, all timers due by `until_ms` and possibly some later
+        ones."""
         found = [[*self._overdue]]
         for level in range(LEVELS):
             left = self._occupied[level]

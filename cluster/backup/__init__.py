@@ -1,4 +1,16 @@
-"""Backups: the whole state at one log index in one file, and new clusters that begin with it."""
+"""Backups, point-in-time restore, and copies in object stores.
+
+A full backup (`Bundle`) is a tar file with a `Manifest`, a snapshot of the state at one log index
+and optionally the job history. The "kept log" (`logs.py`) is a continuous backup of every applied
+entry. A restore loads a full backup, replays the kept log to the requested time, and writes the
+data folder of a new cluster.
+
+Invariants:
+
+* A backup file appears completely or not at all, and is verified before it is restored.
+* Each replayed entry is checked against the recorded state digest, so gaps are detected.
+* A restored cluster has a new id, so it never mixes with the nodes or backups of the old one.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +27,7 @@ __all__ = ["BackupError", "Bundle", "Manifest", "open_bundle"]
 
 
 def __getattr__(name: str) -> Any:
-    """Every node has the error at hand, and few ever open a backup."""
+    """Import the other public names lazily, because most nodes need only `BackupError`."""
     if name not in __all__:
         raise AttributeError(f"module 'cluster.backup' has no attribute {name!r}")
     from . import opening

@@ -1,6 +1,6 @@
-"""`python -m cluster.backup verify|restore|list`: what is done with a backup while no node runs.
+"""`python -m cluster.backup verify|restore|list`: work with backups without a running node.
 
-Exit codes: 0 done, 1 the backup or the disk is no good, 2 wrong arguments.
+Exit codes: 0 success, 1 unusable backup or disk error, 2 invalid arguments.
 """
 
 from __future__ import annotations
@@ -44,19 +44,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(own)
     try:
         with OwnFolder("quorate-backup-") as folder:
-            told = _done(args, node_flags, folder)
+            output = _run_command(args, node_flags, folder)
     except (SettingsError, _WrongArgument) as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
     except (BackupError, OSError) as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 1
-    print(json.dumps(told))
+    print(json.dumps(output))
     return 0
 
 
-def _done(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
-    """What is told of it; `folder` is for what has to be fetched."""
+def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
+    """Run the command and return its JSON output. Downloads go to `folder`."""
     if args.command == "list":
         return [one.told() for one in listed(args.file)]
     settings = Settings.load(node_flags, os.environ) if args.command == "restore" else None
@@ -69,35 +69,37 @@ def _done(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
     if log is None and (settings is None or choice is not None or index or at_ms):
         log = folder_of(file) if has_log(folder_of(file)) else None
     if log is None and (index or at_ms):
-        raise _WrongArgument("--to-index and --to-time need --log FOLDER, the kept log")
+        raise _WrongArgument(
+            "--to-index and --to-time need --log FOLDER, the folder of the kept log to replay"
+        )
     with open_bundle(fetched(file, folder)) as bundle:
         manifest = bundle.manifest
-        told: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
-        told["manifest"] = msgspec.to_builtins(manifest)
+        output: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
+        output["manifest"] = msgspec.to_builtins(manifest)
         if manifest.history_lacks:
             better = None if choice is None else fuller(choice, manifest)
-            _warn(_lacking(manifest) + (f"; {better.at} has more of them" if better else ""))
+            _warn(_lacking(manifest) + (f"; {better.at} has more finished jobs" if better else ""))
         target = None
         if log is not None:
             kept = fetched_log(log, folder, manifest.index)
             target = Target(kept, index, at_ms, log if is_address(log) else "")
         if settings is None:
             is_asked = args.log is not None or choice is not None
-            return told | _verified(bundle, target, is_asked=is_asked)
+            return output | _verified(bundle, target, is_asked=is_asked)
         result = restore(bundle, settings, target, args.skip_ids, args.fence_above)
         if SystemClock().now_ms() < manifest.created_ms - CLOCK_TOLERANCE_MS:
             _warn(
-                f"this machine's clock is behind the backup, which is of {told['created_at']}. "
-                "Fencing tokens start from the clock: if it is wrong, set it before you start the "
-                "node"
+                "this machine's clock is behind the backup, which was taken at "
+                f"{output['created_at']}. Fencing tokens start from the clock: if it is "
+                "wrong, set it before you start the node"
             )
-        told |= {"node": settings.advertise, "data": str(settings.data)}
-        return told | _figures(result)
+        output |= {"node": settings.advertise, "data": str(settings.data)}
+        return output | _figures(result)
 
 
 def _verified(bundle: Bundle, target: Target | None, *, is_asked: bool) -> dict[str, Any]:
-    """The backup, and how far the kept log leads from it. BackupError if that is not as far as it
-    should and `is_asked`: else the question was whether the backup itself is good."""
+    """Verify the backup and report how far the kept log extends it. A faulty log raises BackupError
+    if the user asked about the log (`is_asked`), and otherwise only prints a warning."""
     result, state = verify(bundle)
     figures = _figures(result)
     if target is None:
@@ -116,7 +118,10 @@ def _warn(text: str) -> None:
 
 def _lacking(manifest: Manifest) -> str:
     stretches = ", ".join(f"{first} to {last}" for first, last in manifest.history_lacks or ())
-    return f"its history lacks finished jobs of log entries {stretches}: its node had not all"
+    return (
+        f"the backup's history lacks finished jobs of log entries {stretches}, because the "
+        "node that took it did not have them"
+    )
 
 
 class _WrongArgument(ValueError):
@@ -124,7 +129,7 @@ class _WrongArgument(ValueError):
 
 
 def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
-    """What stands behind `--` are the flags that the node will be started with."""
+    """Split the arguments at `--` into this command's own and the restored node's flags."""
     if "--" not in arguments:
         return arguments, []
     at = arguments.index("--")
@@ -134,25 +139,34 @@ def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m cluster.backup", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    check = commands.add_parser("verify", help="read all of it, as a restore would")
+    check = commands.add_parser(
+        "verify", help="check a backup by reading all of it, as a restore would"
+    )
     into = commands.add_parser(
         "restore",
-        help="make a node's data folder from it",
-        epilog="Behind -- stand the flags that the node will be started with (--data, --listen, "
-        "--peers ...); environment and --config count as for a node.",
+        help="create a node's data folder from a backup",
+        epilog=(
+            "After --, give the flags that the node will be started with (--data, --listen, "
+            "--peers ...). Environment variables and --config apply as they do for a node."
+        ),
     )
-    shown = commands.add_parser("list", help="the whole backups in a folder or at an address")
+    shown = commands.add_parser("list", help="list the full backups in a folder or at a URL")
     for each in (check, into, shown):
         each.add_argument("file")
-    check.add_argument("--log", help="folder or address of kept log; where the backup lies")
-    into.add_argument("--log", help="folder or address of kept log: go on from the backup")
-    into.add_argument("--to-index", type=int, default=0, help="the last log entry to replay")
-    into.add_argument("--to-time", help="the last moment to replay (RFC 3339)")
+    check.add_argument("--log", help="folder or URL of the kept log; default: the backup's folder")
+    into.add_argument("--log", help="folder or URL of the kept log to replay after the backup")
+    into.add_argument(
+        "--to-index", type=int, default=0, help="index of the last log entry to replay"
+    )
+    into.add_argument("--to-time", help="replay the log up to this time (RFC 3339)")
     into.add_argument(
         "--skip-ids",
         type=int,
         default=IDS_SKIPPED,
-        help=f"numbers of jobs and workers that are not given again ({IDS_SKIPPED})",
+        help=(
+            "how many job and worker ids to skip, so that ids issued after the backup are "
+            f"not reused ({IDS_SKIPPED})"
+        ),
     )
     into.add_argument(
         "--fence-above",
@@ -164,9 +178,9 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _bounds(args: argparse.Namespace) -> tuple[int, int]:
-    """Up to which index and which moment (ms) the log is replayed; 0 for no bound."""
+    """Return the log index and the time (ms) up to which to replay; 0 means no limit."""
     if args.skip_ids < 0 or args.to_index < 0:
-        raise _WrongArgument("--skip-ids and --to-index count from 0")
+        raise _WrongArgument("--skip-ids and --to-index must not be negative")
     return args.to_index, 0 if args.to_time is None else _moment_ms(args.to_time)
 
 

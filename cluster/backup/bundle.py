@@ -1,5 +1,6 @@
-"""The backup file: a plain tar of the manifest, the snapshot as the node keeps it, and perhaps the
-history. What is in it is checked against the manifest before anything is made of it.
+"""The backup file format: a plain tar of the manifest, a snapshot and optionally the history.
+
+The contents are checked against the manifest before they are used.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from .errors import BackupError
 from .manifest import MANIFEST, Manifest, Part, encode_manifest
 
 PIECE_BYTES = 1 << 20
-END = bytes(2 * tarfile.BLOCKSIZE)  # of a tar
+END = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
 
 
 def measure(file: BinaryIO) -> Part:
-    """Size and checksum of the rest of a file, which is then back at its beginning."""
+    """Return the size and checksum of the rest of a file, and rewind it."""
     digest, size = hashlib.sha256(), 0
     while piece := file.read(PIECE_BYTES):
         digest.update(piece)
@@ -30,8 +31,8 @@ def measure(file: BinaryIO) -> Part:
 
 
 class Extent:
-    """The first `size` bytes of a file, as they lie there. Whoever takes them counts them in
-    `sent`; they may be fewer."""
+    """The first `size` bytes of an open file, which can be sent without copying. The consumer
+    counts the bytes in `sent`, which may end up below `size` if the file shrinks."""
 
     def __init__(self, file: BinaryIO, size: int) -> None:
         self.file = file
@@ -39,7 +40,7 @@ class Extent:
         self.sent = 0
 
     def pieces(self) -> Iterator[bytes]:
-        """For those who cannot take them from the file."""
+        """Read the remaining bytes in chunks, for consumers that cannot send from a file."""
         self.file.seek(self.sent)
         while piece := self.file.read(min(PIECE_BYTES, self.size - self.sent)):
             self.sent += len(piece)
@@ -47,7 +48,7 @@ class Extent:
 
 
 def pieces_of(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
-    """All of it as bytes; no piece is empty."""
+    """Convert a mix of bytes and extents to non-empty chunks of bytes."""
     for part in parts:
         if isinstance(part, bytes):
             yield part
@@ -56,13 +57,13 @@ def pieces_of(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
 
 
 def size_of(manifest: Manifest) -> int:
-    """Of the whole backup."""
+    """Return the size in bytes of the backup that `manifest` describes."""
     sizes = {MANIFEST: len(encode_manifest(manifest))}
     return size_of_tar(sizes | {name: part.bytes for name, part in manifest.parts.items()})
 
 
 def size_of_tar(sizes: dict[str, int]) -> int:
-    """Of one with such parts."""
+    """Return the size of a tar whose members have these names and sizes."""
     return len(END) + sum(
         len(head_of_part(name, size, 0)) + size + len(padding_of(size))
         for name, size in sizes.items()
@@ -70,12 +71,12 @@ def size_of_tar(sizes: dict[str, int]) -> int:
 
 
 def stream(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
-    """The bytes of the backup, once."""
+    """Yield the backup as chunks of bytes. This consumes `files`."""
     return pieces_of(parts_of(manifest, files))
 
 
 def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | Extent]:
-    """The same for those who can take them from the files. None is empty."""
+    """Yield the backup as non-empty tar headers, padding and file extents."""
     text = encode_manifest(manifest)
     yield head_of_part(MANIFEST, len(text), manifest.created_ms)
     yield text + padding_of(len(text))
@@ -85,7 +86,8 @@ def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes |
         yield extent
         if extent.sent < part.bytes:
             raise BackupError(f"{name} became shorter while it was sent; try again")
-        if padding := padding_of(part.bytes):  # an empty piece would pass for the end
+        # An empty chunk would look like the end of the stream.
+        if padding := padding_of(part.bytes):
             yield padding
     yield END
 
@@ -101,8 +103,8 @@ def padding_of(size: int) -> bytes:
 
 
 class Bundle:
-    """A backup file that was opened; a context manager. `path` is what it is called, `file` the
-    plain tar that was made of it."""
+    """An open backup, used as a context manager. `path` is the name that the user gave, and `file`
+    is the plain tar that it was unpacked to."""
 
     def __init__(
         self, path: Path, tar: tarfile.TarFile, manifest: Manifest, file: Path, opened: ExitStack
@@ -123,8 +125,8 @@ class Bundle:
         return name in self.manifest.parts
 
     def open(self, name: str) -> BinaryIO:
-        """One part as a file. BackupError if it is not there. What stands behind it is not looked
-        at, and may be cut off."""
+        """Open one part as a file, without checking later parts. Raises BackupError if it is
+        missing."""
         try:
             file = next(self._tar.extractfile(info) for info in self._tar if info.name == name)
         except (StopIteration, tarfile.TarError) as error:
@@ -133,7 +135,7 @@ class Bundle:
         return file
 
     def check(self) -> None:
-        """Reads every part; BackupError names what is not as written, or the missing end."""
+        """Verify every part's checksum and the end of the tar. Raises BackupError."""
         for name, part in self.manifest.parts.items():
             try:
                 with self.open(name) as file:
@@ -150,14 +152,16 @@ class Bundle:
         self._check_end()
 
     def _check_end(self) -> None:
-        """A copy that stopped on its way is told even where all it lacks is the mark of the end."""
+        """Detect a truncated copy, even if it lacks only the end-of-archive marker."""
         content, padding = 0, b""
-        with suppress(tarfile.TarError):  # there is nothing behind the last one, not even padding
+        # The file ends right after the last part, without padding.
+        with suppress(tarfile.TarError):
             for part in self._tar:
                 content, padding = part.offset_data + part.size, padding_of(part.size)
         end = content + len(padding) + len(END)
         size = self._file.stat().st_size
-        # Earlier releases sent no mark behind a part that fills its last block: all of it is there.
+        # Earlier releases omitted the marker if the last part filled its block. Such a file is
+        # complete.
         is_unmarked = size == content and not padding
         if size < end and not is_unmarked:
             raise BackupError(f"{self.path} is cut off at {size} of {end} bytes: copy it again")

@@ -1,10 +1,10 @@
-"""What is said of a backup that cannot be had."""
+"""The exception of the backup package."""
 
 from cluster.settings import without_credentials
 
 
 class BackupError(Exception):
-    """The backup cannot be made, read or restored; one line with the file and the fix."""
+    """A backup cannot be taken, read or restored. The message names the file and the fix."""
 
     def __init__(self, line: str) -> None:
         super().__init__(without_credentials(line))

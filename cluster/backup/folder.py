@@ -1,10 +1,10 @@
-"""A folder of backups: one folder per cluster in it, whole backups and kept log in each.
+"""The layout and retention of a backup folder, which has one subfolder per cluster.
 
     <folder>/<cluster id>/full-<index>-<created ms>.tar
-    <folder>/<cluster id>/log-<first index>-<life of a node>.kept
-    <folder>/<cluster id>/life.json         whose it is, see `ownership`
+    <folder>/<cluster id>/log-<first index>-<writer id>.kept
+    <folder>/<cluster id>/life.json         the owner, see `ownership.py`
 
-A restored cluster has another id, so it never writes between the files of the one it came from.
+A restored cluster has a new id, so it never writes among the files of the original cluster.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from .logs import kept_files, last_index, needed
 from .ownership import MARK
 from .whole import PART, make_folder, replace_file
 
-LEFT_S = 3_600.0  # a file that was not written to for so long is perhaps a dead life's last
+# A file that was not modified for this long may have been abandoned by its writer.
+LEFT_S = 3_600.0
 FULL = re.compile(r"full-(\d{20})-(\d{14})\.tar")
 
 
 @dataclass(frozen=True, order=True)
 class Full:
-    """A whole backup, as its name says."""
+    """A full backup file, with the index and creation time from its name."""
 
     index: int
     created_ms: int
@@ -34,7 +35,7 @@ class Full:
 
 
 class BackupFolder:
-    """Where one cluster's backups are."""
+    """The folder that holds one cluster's backups."""
 
     def __init__(self, folder: Path, cluster_id: str) -> None:
         self.folder = folder / cluster_id
@@ -45,20 +46,20 @@ class BackupFolder:
         return str(self.folder)
 
     def mark(self) -> bytes | None:
-        """What whoever began it left here. Raises OSError."""
+        """Return the contents of the owner file, or None if there is none. Raises OSError."""
         try:
             return (self.folder / MARK).read_bytes()
         except FileNotFoundError:
             return None
 
     def put_mark(self, data: bytes) -> None:
-        """Raises OSError."""
+        """Write the owner file. Raises OSError."""
         make_folder(self.folder)
         replace_file(self.folder / MARK, [data])
 
     def reach(self, *, exact: bool) -> int:
-        """The highest log index of which there is anything, 0 if there is nothing; if it need not
-        be `exact`, as the names say, which know no end of kept log. Raises OSError."""
+        """Return the highest log index in the folder, or 0 if it is empty. Unless `exact`, this
+        uses only file names, which give just the first index of a log file. Raises OSError."""
         fulls = self.fulls()
         files = kept_files(self.folder) if self.folder.is_dir() else []
         newest = files[-1] if files else None
@@ -68,27 +69,26 @@ class BackupFolder:
         return max(ends)
 
     def prepare(self) -> None:
-        """A folder with room for another whole backup: what a killed node left half written goes.
-        Raises OSError."""
+        """Create the folder and delete partial files left by killed nodes. Raises OSError."""
         make_folder(self.folder)
         for path in self.folder.glob(f"*{PART}"):
             with contextlib.suppress(FileNotFoundError):  # another node has just finished it
-                if _is_quiet(path):
+                if _is_idle(path):
                     path.unlink()
 
     def path_for(self, index: int, created_ms: int) -> Path:
         return self.folder / f"full-{index:020d}-{created_ms:014d}.tar"
 
     def fulls(self) -> list[Full]:
-        """Oldest first. Raises OSError."""
+        """List the full backups, oldest first. Raises OSError."""
         if not self.folder.is_dir():
             return []
         matches = ((FULL.fullmatch(path.name), path) for path in self.folder.iterdir())
         return sorted(Full(int(m[1]), int(m[2]), path) for m, path in matches if m)
 
     def prune(self, keep: int) -> list[Path]:
-        """Removes all but the newest `keep` whole backups, and the log that only older ones need;
-        returns what was removed. What has finished jobs that no newer one has stays. Raises
+        """Delete all but the newest `keep` full backups, and the log that only older ones need. A
+        backup with finished jobs that no newer one has is kept. Returns the deleted paths; raises
         OSError."""
         fulls = self.fulls()
         if not fulls:
@@ -97,18 +97,18 @@ class BackupFolder:
         gone = [full.path for full in fulls[:-keep] if full.path.name not in spared]
         files = kept_files(self.folder)
         oldest = fulls[-keep:][0].index
-        wanted = {path for path in needed(files, oldest) if not _is_left(path, oldest)}
+        wanted = {path for path in needed(files, oldest) if not _is_abandoned(path, oldest)}
         gone += [file.path for file in files if file.path not in wanted]
         for path in gone:
             path.unlink(missing_ok=True)
         return gone
 
 
-def _is_left(path: Path, oldest: int) -> bool:
-    """Nobody has written to it for long, and it leads to no backup that stays. A node that goes on
-    with it after all notices that it is gone."""
-    return _is_quiet(path) and last_index(path) <= oldest
+def _is_abandoned(path: Path, oldest: int) -> bool:
+    """Return whether a log file is idle and ends no later than the oldest retained backup. If its
+    writer is still alive, it notices the deletion and starts a new file."""
+    return _is_idle(path) and last_index(path) <= oldest
 
 
-def _is_quiet(path: Path) -> bool:
+def _is_idle(path: Path) -> bool:
     return time.time() - path.stat().st_mtime > LEFT_S

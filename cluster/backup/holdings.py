@@ -1,5 +1,7 @@
-"""What whole backups have of the finished jobs, so that none goes that has more than those that
-stay: a node whose own history is incomplete writes backups as well.
+"""Tracks which finished jobs each full backup contains, for retention.
+
+A node with an incomplete history also writes backups, so an old backup may hold jobs that newer
+ones lack. Such a backup must not be deleted.
 """
 
 from __future__ import annotations
@@ -16,28 +18,29 @@ Stretches = list[tuple[int, int]]
 
 
 class Holdings:
-    """Of the backups in one place, by their names. They never change, so each is read once."""
+    """Caches the history ranges of the backups in one location, which never change, by file
+    name."""
 
     def __init__(self, open_it: Callable[[str], BinaryIO]) -> None:
         self._open = open_it
         self._known: dict[str, Stretches | None] = {}
 
     def of(self, name: str) -> Stretches | None:
-        """The log entries (first, last) whose finished jobs are in a backup; None if it was taken
-        without history. Raises what `open_it` raises."""
+        """Return the (first, last) log index ranges whose finished jobs a backup contains, or None
+        if it has no history. Errors from `open_it` propagate."""
         if name not in self._known:
             with self._open(name) as file:
                 try:
                     self._known[name] = held(manifest_of(file))
-                except ValueError:  # a damaged one is no reason to keep it
+                except ValueError:  # A damaged backup is not worth keeping.
                     self._known[name] = []
         return self._known[name]
 
     def spared(self, names: Sequence[str], keep: int) -> set[str]:
-        """Of all but the last `keep` names, those of backups with finished jobs that no later one
+        """Return the backups, other than the last `keep`, with finished jobs that no later one
         has."""
         gone, left = names[:-keep], names[-keep:]
-        # Who takes backups without history now does not want that of older ones.
+        # If the newest backup has no history, the operator no longer wants old history either.
         if not gone or self.of(left[-1]) is None:
             return set()
         has = [stretch for name in left for stretch in self.of(name) or ()]
@@ -51,7 +54,7 @@ class Holdings:
 
 
 def held(manifest: Manifest) -> Stretches | None:
-    """As `Holdings.of`."""
+    """Return the log index ranges that a backup's history covers, or None if it has no history."""
     if not manifest.has_history:
         return None
     return [*between(manifest.index, manifest.history_lacks or ())]

@@ -1,7 +1,7 @@
-"""The whole backups in a folder or at an address, whatever they are called there.
+"""Lists the full backups in a folder or object store, and chooses one to restore.
 
-Those that a cluster writes say in their names what they are. People rename theirs, compress them or
-give them names of their own: of these the manifest is read, which stands at the beginning.
+A backup that the cluster wrote is identified by its file name. For a renamed or compressed file,
+the manifest at its start is read.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from .ownership import MARK
 from .store import Store, is_address, reason
 from .whole import PART
 
-ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")  # of objects that are worth a request
+# In a store, only objects with these suffixes are opened.
+ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")
 
 
 @dataclass(frozen=True)
 class Listed:
-    """A whole backup. `folder` is where it lies, as a path or an address."""
+    """A full backup that was found. `folder` is the path or URL of its location."""
 
     folder: str
     name: str
@@ -44,7 +45,7 @@ class Listed:
         return f"{self.folder}/{self.name}"
 
     def told(self) -> dict[str, int | str]:
-        """For people and programs."""
+        """Return this backup's entry in the JSON output of `list`."""
         return {
             "at": self.at,
             "index": self.index,
@@ -55,19 +56,19 @@ class Listed:
 
 
 def listed(text: str) -> list[Listed]:
-    """The whole backups in a folder or at an address, and one level below, where a `backup_folder`
-    has one folder per cluster; those of a cluster oldest first. BackupError."""
+    """List the full backups at a path or URL and in its direct subfolders (one per cluster), oldest
+    first within each folder. Raises BackupError."""
     try:
         found = list(_in_store(text) if is_address(text) else _in_folder(Path(text), text))
     except BackupError:
         raise
-    except Exception as error:  # of whatever library stands behind the address
+    except Exception as error:  # Store libraries raise their own exception types.
         raise BackupError(f"{text} cannot be read: {reason(error)}") from error
     return sorted(found, key=lambda one: (one.folder, one.index, one.created_ms, one.name))
 
 
 def _in_folder(root: Path, text: str) -> Iterator[Listed]:
-    """Also of what is unpacked into a folder."""
+    """Yield the backups under a local path, including ones that were unpacked into a folder."""
     if root.is_file():
         yield from _backup_in(
             str(root.parent), root.name, root.stat().st_size, partial(open_plain, root)
@@ -98,7 +99,7 @@ def _in_store(text: str) -> Iterator[Listed]:
 
 
 def _backup_in(at: str, name: str, size: int, open_it: Callable[[], BinaryIO]) -> Iterator[Listed]:
-    """By the name if the cluster gave it, else by the manifest."""
+    """Yield the file if it is a backup, judging by its name or else by its manifest."""
     match = FULL.fullmatch(name)
     if match is not None:
         yield Listed(at, name, int(match[1]), int(match[2]), size)
@@ -109,18 +110,22 @@ def _backup_in(at: str, name: str, size: int, open_it: Callable[[], BinaryIO]) -
         with open_it() as file:
             manifest = decode_manifest(file.read()) if name == MANIFEST else manifest_of(file)
     except (OSError, ValueError) as error:
-        if name.lower().endswith(ENDINGS):  # it was meant to be one
+        if name.lower().endswith(ENDINGS):  # The name suggests a backup, so warn.
             print(f"quorate: {at}/{name} is not a backup: {error}", file=sys.stderr)
         return
-    if name == MANIFEST:  # somebody has unpacked it
+    if name == MANIFEST:  # An unpacked backup.
         at, _, name = at.rpartition("/")
         size = sum(part.bytes for part in manifest.parts.values())
     yield Listed(at, name, manifest.index, manifest.created_ms, size)
 
 
 def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
-    """The newest backup in a folder or at an address that is not after an index or a moment (0: any
-    will do). None if the text names a backup itself; BackupError if there is none to choose."""
+    """Choose the newest backup at a path or URL that is not after `index` or `at_ms` (0: no
+    limit).
+
+    Return None if `text` names a backup instead of a folder. Raises BackupError if none
+    qualifies.
+    """
     if is_address(text):
         is_place = "." not in text.rstrip("/").rpartition("/")[2]
     elif not Path(text).exists():
@@ -137,7 +142,7 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
             f"of them, e.g. {folders[-1]}"
         )
     if not found:
-        raise BackupError(f"{text} has no whole backup (full-....tar) in it")
+        raise BackupError(f"{text} has no full backup (full-....tar) in it")
     early = [
         one
         for one in found
@@ -146,15 +151,15 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
     if not early:
         first = found[0]
         raise BackupError(
-            f"the oldest backup in {text} is of log index {first.index}, {utc(first.created_ms)}: "
-            "no log leads back from there to an earlier moment"
+            f"the oldest backup in {text} is of log index {first.index}, "
+            f"{utc(first.created_ms)}: an earlier state cannot be restored from it"
         )
     return early[-1]
 
 
 def fuller(choice: Listed, manifest: Manifest) -> Listed | None:
-    """The newest backup beside this one that has finished jobs which it lacks; None if there is
-    none, or it cannot be read."""
+    """Return the newest earlier backup in the same folder that has finished jobs that `choice`
+    lacks, or None."""
     has = held(manifest) or []
     store = Store(choice.folder) if is_address(choice.folder) else None
     for one in reversed(listed(choice.folder)):
@@ -164,24 +169,24 @@ def fuller(choice: Listed, manifest: Manifest) -> Listed | None:
             with open_plain(Path(one.at)) if store is None else store.open(one.name) as file:
                 if without(held(manifest_of(file)) or [], has):
                     return one
-        except Exception:  # of whatever library stands behind the address, or of a damaged one
+        except Exception:  # Skip backups that are damaged or unreachable.
             continue
     return None
 
 
 def has_log(text: str) -> bool:
-    """Whether kept log lies in a folder or at an address."""
+    """Return whether a folder or URL contains kept log files."""
     try:
         names = (
             Store(text).sizes()
             if is_address(text)
             else [path.name for path in Path(text).iterdir()]
         )
-    except Exception:  # of whatever library stands behind the address: whoever reads on is told
+    except Exception:  # A later read reports the error.
         return False
     return any(map(LOG.search, names))
 
 
 def folder_of(text: str) -> str:
-    """What a backup lies in, as a path or an address."""
+    """Return the path or URL of the folder that contains a backup."""
     return text.rpartition("/")[0] if is_address(text) else str(Path(text).parent)

@@ -1,7 +1,7 @@
-"""How far the kept log leads beyond a backup, and whether its end is missing.
+"""Determines how far the kept log extends a backup, and detects a missing end.
 
-A log whose newest files are gone looks like one that ended there. But whole backups lie beside it,
-and one that knows more than the log leads to says that something is missing.
+A log whose newest files are lost looks like a log that simply ended. A newer full backup in the
+same folder reveals the loss.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from .store import fetched
 
 @dataclass(frozen=True)
 class LogExtent:
-    """The last entry that a restore from the backup comes to, and when that was. `trouble` says why
-    there is no more, "" if that is the end."""
+    """How far a backup can be restored: the number of replayed entries, and the last index and
+    time. `trouble` describes missing or damaged log, or is "" if the log ended normally."""
 
     entries: int
     to_index: int
@@ -35,7 +35,7 @@ class LogExtent:
 
 
 def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExtent:
-    """Brings `state`, which is at `index`, as far as the kept log leads."""
+    """Replay the kept log onto `state`, which is at `index`, and report how far it got."""
     entries, trouble = 0, ""
     try:
         for step in replay_to_the_end(state, index, cluster_id, target):
@@ -48,8 +48,8 @@ def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExten
 
 
 def _missing_before(state: State, index: int, target: Target) -> str:
-    """Whether the log does not even come as far as the backup itself: then what followed is not
-    there either, and nobody knows how much it was."""
+    """Return an error message if the kept log ends before the backup, or else "". In that case an
+    unknown amount of later log is missing too."""
     newest: tuple[int, int, bytes] | None = None
     for file in readable_files(target.folder):
         for entry in read_entries(file.path):
@@ -66,8 +66,8 @@ def _missing_before(state: State, index: int, target: Target) -> str:
 def replay_to_the_end(
     state: State, index: int, cluster_id: str, target: Target
 ) -> Iterator[Replayed]:
-    """As `replay`. BackupError as well where a whole backup beside the log knows more than it leads
-    to, unless the target says how far to go."""
+    """Replay like `replay`. If the target sets no limit, also raise BackupError when a full backup
+    in the log's folder is newer than the end of the log."""
     try:
         for step in replay(state, index, target):
             index = step.position
@@ -93,8 +93,8 @@ def _shown(backup: Listed) -> str:
 
 
 def _newer(state: State, index: int, cluster_id: str, target: Target) -> Listed | None:
-    """The newest whole backup beside the log that is of a later state of the same cluster, and
-    before the target."""
+    """Return the newest full backup in the log's folder that has a later state of the same cluster
+    and is not after the target."""
     for backup in reversed(listed(target.where)):
         is_wanted = (not target.index or backup.index <= target.index) and (
             not target.at_ms or backup.created_ms <= target.at_ms
@@ -107,8 +107,8 @@ def _newer(state: State, index: int, cluster_id: str, target: Target) -> Listed 
 
 
 def _digest(backup: Listed, scratch: Path) -> tuple[str, int] | None:
-    """None for a backup that cannot be read, for a damaged one is no reason to go without what it
-    had."""
+    """Return `digest_of(backup)`, or None if it is unreadable. A damaged backup still shows that
+    later data existed."""
     try:
         return digest_of(backup, scratch)
     except BackupError:
@@ -116,8 +116,8 @@ def _digest(backup: Listed, scratch: Path) -> tuple[str, int] | None:
 
 
 def digest_of(backup: Listed, scratch: Path) -> tuple[str, int]:
-    """The cluster and the state's digest, which may be an older one's: not every log entry changes
-    it. Raises BackupError."""
+    """Return a backup's cluster id and state digest. Not every log entry changes the digest, so an
+    earlier backup may have the same one. Raises BackupError."""
     try:
         with open_bundle(fetched(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
             _, _, _, chunks = read_copy(file)

@@ -1,8 +1,7 @@
-"""Kept log: every applied entry, in files beside the backups, so that a restore can go on from a
-backup to any later moment.
+"""The kept log: a copy of every applied entry, stored with the backups for point-in-time restore.
 
-An entry is kept together with the state's digest after it. Replaying compares the two: a gap, or a
-release that books an entry differently, is noticed at once and not restored.
+Each entry is stored with the state's digest after it. A replay compares the digests, so it detects
+a gap, or a release that applies an entry differently, instead of restoring a wrong state.
 """
 
 from __future__ import annotations
@@ -34,16 +33,18 @@ from .opening import DAMAGED, opened
 from .replay_check import follows
 from .whole import make_folder
 
-NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # with its last in a store
-COPY = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")  # in whatever people call a copy
-INDEX_MAX = 1 << 40  # more than any log has; tells most bytes apart from the head of an entry
+# In an object store, the name also has the last index.
+NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
+# Matches inside the name of a renamed copy.
+COPY = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")
+INDEX_MAX = 1 << 40  # Above any real index, so most random bytes cannot pass for an entry header.
 FILE_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
 class Target:
-    """Up to which moment the kept log of `folder` is replayed; 0 means no bound. `fetched_from`:
-    the address that it was brought from, if any."""
+    """The kept log to replay, and the index or time at which to stop (0 means no limit).
+    `fetched_from` is the URL from which `folder` was downloaded, if any."""
 
     folder: Path
     index: int = 0
@@ -56,7 +57,7 @@ class Target:
 
 
 class _Stamp(msgspec.Struct, array_like=True, frozen=True):
-    """A batch whose commands nobody looks at."""
+    """A batch with its commands left undecoded."""
 
     epoch: int
     now_ms: int
@@ -68,17 +69,17 @@ _decode_stamp = msgspec.msgpack.Decoder(_Stamp).decode
 
 
 def stamp_ms(entry: bytes) -> int:
-    """When an entry was proposed; its commands are not looked at."""
+    """Return the time at which an entry was proposed, without decoding its commands."""
     return _decode_stamp(entry).now_ms
 
 
 class KeptLog:
-    """Appends entries to files of one folder. Threads wait for each other."""
+    """Appends entries to the kept log files in one folder. It is thread-safe."""
 
     def __init__(self, folder: Path, writer: str = "") -> None:
-        """`writer` (16 hex digits, chance by default) tells files apart of several nodes in one
-        folder, and of several lives of a node: a restarted one keeps again what it replays, perhaps
-        not to the end, and may not write over what it kept before."""
+        """Create a writer. `writer` (16 hex digits, random by default) separates the files of
+        different nodes and of restarts of one node. A restarted node writes the entries that it
+        replays again, possibly not all of them, so it must not overwrite its earlier files."""
         self._folder = folder
         self._writer = writer or secrets.token_hex(8)
         self._file = -1
@@ -87,23 +88,24 @@ class KeptLog:
         self._lock = threading.RLock()
 
     def append(self, entries: list[tuple[int, int, bytes]]) -> None:
-        """(index, digest, entry) in log order, durable when it returns. Raises OSError; what was
-        begun is then given up and the next call opens another file."""
+        """Durably append (index, digest, entry) tuples, in log order. After an OSError, the file is
+        abandoned and the next call opens a new one."""
         with self._lock:
             try:
                 is_gone = self._write(entries)
             except OSError:
-                self._writer = secrets.token_hex(8)  # the same entries come again
+                # The retry starts at the same index, so it needs a new file name.
+                self._writer = secrets.token_hex(8)
                 with contextlib.suppress(OSError):
                     self.close()
                 raise
             if is_gone or self._size >= FILE_BYTES:
                 self.close()
-            if is_gone:  # a leader took it for an old one, or somebody moved the backup folder away
+            if is_gone:  # The leader pruned the file, or the backup folder was moved.
                 self.append(entries)
 
     def _write(self, entries: list[tuple[int, int, bytes]]) -> bool:
-        """Whether the file is no longer where it was."""
+        """Write and sync the entries. Return True if the file has been deleted or moved."""
         if self._file < 0:
             self._open(entries[0][0])
         data = b"".join(record(*entry) for entry in entries)
@@ -123,9 +125,9 @@ class KeptLog:
         FILES.sync_folder(self._folder)
 
     def close(self) -> None:
-        """The file is at its end; the next entries begin another one. Raises OSError."""
+        """Close the current file; the next entries start a new one. Raises OSError."""
         with self._lock:
-            # Closed even if that fails: its number is soon another file's.
+            # Forget the descriptor even if closing fails, because its number will be reused.
             file, self._file = self._file, -1
             if file >= 0:
                 os.close(file)
@@ -138,7 +140,7 @@ def _write_all(file: int, data: bytes) -> None:
 
 
 class KeptFile(NamedTuple):
-    """A file of the kept log, as its name says."""
+    """A kept log file, with the first index and writer id from its name."""
 
     first: int
     writer: str
@@ -146,14 +148,14 @@ class KeptFile(NamedTuple):
 
 
 def kept_files(folder: Path) -> list[KeptFile]:
-    """All files, by their first index. Raises OSError."""
+    """List the kept log files, sorted by first index. Raises OSError."""
     matches = ((NAME.fullmatch(path.name), path) for path in folder.iterdir())
     return sorted(KeptFile(int(match[1]), match[2], path) for match, path in matches if match)
 
 
 def readable_files(folder: Path) -> list[KeptFile]:
-    """As `kept_files`, and copies that people made: `log-... (1).kept`, `log-....kept.gz`. Each
-    counts as a writer of its own, as it may be half of what it is a copy of. Raises OSError."""
+    """List the kept log files, including copies such as `log-... (1).kept` and `log-....kept.gz`.
+    Each copy counts as a separate writer, because it may be incomplete. Raises OSError."""
     files = kept_files(folder)
     known = {file.path for file in files}
     matches = ((COPY.search(path.name), path) for path in folder.iterdir() if path not in known)
@@ -162,7 +164,7 @@ def readable_files(folder: Path) -> list[KeptFile]:
 
 
 def read_entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
-    """What is whole in a file; it ends at the first record that is not (a crash, or damage)."""
+    """Yield (index, digest, entry) from a file, stopping at the first torn or damaged record."""
     return (record for record in _records(path) if record[0])
 
 
@@ -182,20 +184,19 @@ def _records(path: Path) -> Iterator[tuple[int, int, bytes]]:
 
 
 def last_index(path: Path) -> int:
-    """The last whole entry of a file, 0 if it has none."""
+    """Return the index of the last intact entry in a file, or 0 if it has none."""
     return max((index for index, _, _ in read_entries(path)), default=0)
 
 
 def last_kept(folder: Path) -> tuple[int, int]:
-    """Index and digest of the last entry that any writer kept, zeros if there is none. Raises
-    OSError."""
+    """Return the index and digest of the folder's last entry, or (0, 0). Raises OSError."""
     newest = {file.writer: file.path for file in kept_files(folder)} if folder.is_dir() else {}
     heads = ((index, digest) for path in newest.values() for index, digest, _ in read_entries(path))
     return max(heads, default=(0, 0))
 
 
 class Replayed(NamedTuple):
-    """The entry at `position` was applied once more, with these effects."""
+    """One replayed entry: its log index (`position`), epoch and effects."""
 
     position: int
     epoch: int
@@ -203,7 +204,8 @@ class Replayed(NamedTuple):
 
 
 def check_target(target: Target, index: int, now_ms: int) -> None:
-    """BackupError for a moment before the backup's own, `index` and `now_ms`: no log leads back."""
+    """Raise BackupError if the target is earlier than the backup, which is at `index` and
+    `now_ms`."""
     if 0 < target.index < index:
         wanted, reached = f"log index {target.index}", f"log index {index}"
     elif 0 < target.at_ms < now_ms:
@@ -214,48 +216,50 @@ def check_target(target: Target, index: int, now_ms: int) -> None:
 
 
 def utc(at_ms: int) -> str:
-    """A moment as people read it, and as `--to-time` takes it."""
+    """Format a timestamp as RFC 3339 in UTC, which `--to-time` accepts."""
     moment = datetime.fromtimestamp(at_ms / 1000, UTC)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
-    """Brings `state`, which is at `index`, to the target, entry by entry.
+    """Apply the kept log to `state`, which is at `index`, up to the target, and yield each entry.
 
-    BackupError if the kept log does not reach that moment without a gap."""
-    right_again = 0  # the entry up to which time had run ahead of the target
+    Raises BackupError if the log has a gap or does not reach the target.
+    """
+    rewound_at = 0  # Before this index, cluster time ran ahead and was later set back.
     for position, digest, entry in kept_entries(target.folder, index):
         if 0 < target.index < position:
             _require_next(state, index, target, position, digest, entry)
             return
         batch = decode_batch(entry)
-        if 0 < target.at_ms < batch.now_ms and position > right_again:
-            right_again = _set_back_after(target, position, batch.setbacks)
-            if not right_again:
+        if 0 < target.at_ms < batch.now_ms and position > rewound_at:
+            rewound_at = _set_back_after(target, position, batch.setbacks)
+            if not rewound_at:
                 _require_next(state, index, target, position, digest, entry)
                 return
         _, effects = apply(state, batch)
         if state.digest != digest:
             raise BackupError(
                 f"the kept log in {target.where} does not go on from index {index}: at "
-                f"{position} the digest is {state.digest:08x}, it was {digest:08x}; an entry is "
-                f"missing, or another release wrote it; restore to index {index} or earlier"
+                f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an "
+                f"entry is missing, or another release wrote it; restore to index {index} "
+                "or earlier"
             )
         index = position
         yield Replayed(position, batch.epoch, effects)
     if target.index > index or target.at_ms:
         wanted = f"index {target.index}" if target.index else "that time"
         raise BackupError(
-            f"the kept log in {target.where} ends at index {index}, before {wanted}: "
-            "give an earlier moment, or none to restore all that was kept"
+            f"the kept log in {target.where} ends at index {index}, before {wanted}: give "
+            "an earlier index or time, or neither to replay the whole log"
         )
     if not target.index:
-        _require_unhurt(target, index)
+        _require_undamaged(target, index)
 
 
 def _set_back_after(target: Target, position: int, setbacks: int) -> int:
-    """The first entry behind `position` that is not later than the target after all, because time
-    had run ahead and was set back; 0 if there is none."""
+    """Return the index of the first later entry that a rewind of cluster time put back at or before
+    the target, or 0 if there is none."""
     for later, _, entry in kept_entries(target.folder, position):
         stamp = _decode_stamp(entry)
         if stamp.setbacks > setbacks and stamp.now_ms <= target.at_ms:
@@ -266,19 +270,20 @@ def _set_back_after(target: Target, position: int, setbacks: int) -> int:
 def _require_next(
     state: State, index: int, target: Target, position: int, digest: int, entry: bytes
 ) -> None:
-    """BackupError if entries are missing between `index`, the last one before the target, and
-    `position`, the first one behind it: the target may have asked for them. Elections and changes
-    of members have numbers, too, and are not kept."""
+    """Raise BackupError if entries are missing between `index`, the last one before the target, and
+    `position`, the first one after it. The indexes alone do not show this, because no-ops and
+    membership changes are not kept."""
     if index == target.index or position == index + 1 or follows(state, entry, digest):
         return
     raise BackupError(
-        f"the kept log in {target.where} lacks entries between {index} and {position}, where that "
-        f"moment lies: add the files of another node, or restore to index {index}"
+        f"the kept log in {target.where} lacks entries between {index} and {position}, "
+        "where the restore target lies: add the files of another node, or restore to "
+        f"index {index}"
     )
 
 
-def _require_unhurt(target: Target, reached: int) -> None:
-    """BackupError if the log of `target` went on after `reached`, but cannot be read there."""
+def _require_undamaged(target: Target, reached: int) -> None:
+    """Raise BackupError if the log continued after `reached` but is damaged there."""
     files = readable_files(target.folder)
     wanted = set(needed(files, reached))
     for file in files:
@@ -290,11 +295,12 @@ def _require_unhurt(target: Target, reached: int) -> None:
 
 
 def _hides_entries(file: KeptFile, reached: int) -> bool:
-    """Whether entries after `reached` stood in a file behind its readable part, and were durable.
+    """Return whether the unreadable part of a file held durable entries after `reached`.
 
-    An append that lost power is none of that: its sectors reach the disk in any order, so there may
-    be whole entries behind a hole. Files of earlier releases do not say what was durable: there the
-    torn end is a piece of one entry, with nothing behind it."""
+    An append cut off by power loss does not count. Its sectors reach the disk in any order, so
+    intact entries may follow a hole. Files from earlier releases have no sync markers; in those,
+    only a single partial entry at the end counts as a torn write.
+    """
     end, last, is_marked = len(MAGIC), file.first - 1, False
     for index, _, entry in _records(file.path):
         end, last = end + HEAD.size + len(entry), index or last
@@ -311,7 +317,7 @@ def _hides_entries(file: KeptFile, reached: int) -> bool:
         index, digest, length, _ = HEAD.unpack_from(rest, at)
         stop = at + HEAD.size + length
         if at == 0 and stop == len(rest) and last >= reached:
-            return True  # the last entry: all of it is there, but not as it was written
+            return True  # The last entry has its full length but is corrupt.
         if reached < index < INDEX_MAX and stop <= len(rest):
             whole = rest[at:stop]
             if whole == record(index, digest, whole[HEAD.size :]):
@@ -320,7 +326,7 @@ def _hides_entries(file: KeptFile, reached: int) -> bool:
 
 
 def _durable_in(rest: bytes) -> int:
-    """The last entry that `rest` says was durable, 0 if it does not."""
+    """Return the highest index among the sync markers in `rest`, or 0 if it has none."""
     head, found, at = synced(0)[: HEAD.size - 4], 0, -1
     while (at := rest.find(head, at + 1)) >= 0:
         mark = rest[at : at + HEAD.size + SYNCED.size]
@@ -332,7 +338,7 @@ def _durable_in(rest: bytes) -> int:
 
 
 def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
-    """Entries behind `after`, each index once, from the files of however many nodes."""
+    """Yield the entries after the index `after`, each once, merged from all writers' files."""
     try:
         files = readable_files(folder)
     except OSError as error:
@@ -345,8 +351,8 @@ def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
 
 
 def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
-    """The entries of all files by their index. A file is open only while it is its turn: months of
-    log are more files than a process may open."""
+    """Merge the files' entries by index. Files are opened only when needed, because months of log
+    can exceed the limit on open files."""
     files, number = files[::-1], count()
     heads: list[tuple[int, int, tuple[int, int, bytes], Iterator[tuple[int, int, bytes]]]] = []
     while heads or files:
@@ -361,7 +367,8 @@ def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
 
 
 def needed(files: list[KeptFile], after: int) -> list[Path]:
-    """Leaves out what ends at or before `after`: the same writer's next file begins no later."""
+    """Return the files that may have entries after `after`. A file is skipped if its writer's next
+    file starts at `after + 1` or earlier."""
     following: dict[str, int] = {}
     found = []
     for file in reversed(files):

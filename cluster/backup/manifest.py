@@ -1,4 +1,4 @@
-"""What a backup says about itself: the first file of every backup, readable by people."""
+"""The manifest: a JSON description of a backup, stored as its first file."""
 
 from __future__ import annotations
 
@@ -11,25 +11,26 @@ FORMAT = 1
 MANIFEST = "manifest.json"
 STATE = "state.snap"
 HISTORY = "history.mp"
-STEPS = "steps.mp"  # of finished durable functions; earlier releases restore without it
+STEPS = "steps.mp"  # Steps of finished durable functions; earlier releases ignore this part.
 CHECK = re.compile(rb'"check": "[0-9a-f]{64}"')
 NO_CHECK = b'"check": ""'
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One file of the backup. `sha256` in hex."""
+    """The size and hexadecimal SHA-256 of one file in a backup."""
 
     bytes: int
     sha256: str
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """`index` and `term` are the place in the log; times are epoch milliseconds.
+    """Describes a backup. `index` and `term` give its log position; times are epoch
+    milliseconds.
 
-    The counts are what the node held when the backup was asked for, a little before or after that
-    place: something to look at, not to check against. `history_lacks` are stretches of the log
-    (first and last entry) of whose finished jobs the history has not all; None if there is no
-    history. `check` is the SHA-256 of the file as it is while that is empty, in hex.
+    The counts are informational, because they were read slightly before or after that position.
+    `history_lacks` lists the (first, last) log index ranges whose finished jobs are incomplete,
+    and is None without history. `check` is the hexadecimal SHA-256 of the manifest with `check`
+    empty.
     """
 
     format: int = FORMAT
@@ -55,7 +56,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """ValueError for what is damaged, or no manifest of a format that this release reads."""
+    """Parse and verify a manifest. Raises ValueError if it is damaged or of an unknown format."""
     try:
         found = msgspec.json.decode(data, type=_Format).format
         if found != FORMAT:
@@ -63,7 +64,7 @@ def decode_manifest(data: bytes) -> Manifest:
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.DecodeError as error:
         raise ValueError(f"{MANIFEST} is unreadable: {error}") from error
-    # Of the bytes as they are: a later release may have written fields that this one does not know.
+    # Hash the raw bytes, because a later release may have added fields that this one drops.
     digest = hashlib.sha256(CHECK.sub(NO_CHECK, data)).hexdigest()
     if manifest.check != digest:
         raise ValueError(f"{MANIFEST} is damaged: take another backup")

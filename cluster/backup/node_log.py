@@ -1,6 +1,6 @@
-"""The log and the snapshots that a node has on its disk, as one tar, to look into the past.
+"""Exports a running node's log and snapshots as one tar, for log replay tools.
 
-They are opened at once and read while the node goes on: what it removes meanwhile is still sent.
+All files are opened first, so a file that the node deletes during the export is still sent.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from .folder import BackupFolder
 from .logs import kept_files, needed
 
 IDENTITY = "identity.json"
-PARTS = (IDENTITY, "snapshots/*.snap", "journal/*.seg")  # the log last: it leads further
+# The journal is last, so that it reaches past the snapshots.
+PARTS = (IDENTITY, "snapshots/*.snap", "journal/*.seg")
 BACKUPS = "backups"
 NAME = re.compile(
     r"identity\.json|snapshots/snap-\d+-\d+\.snap|journal/\d+\.seg"
@@ -45,11 +46,12 @@ TRIES = 5
 
 
 class NodeLog:
-    """`from_ms`: it reaches back to then. `close()` gives its files up."""
+    """An open export of a node's log that reaches back to `from_ms`. Call `close()` when done."""
 
     def __init__(self, data: Path, since_ms: float | None = None, backups: Path | None = None):
-        """What the node works with. If `since_ms` is before that, also the past that it keeps; or
-        else its cluster's folder of backups, if only that reaches so far. Raises BackupError."""
+        """Open the node's journal and snapshots. If `since_ms` is earlier than these, add the
+        node's archive, or use the cluster's backup folder if only that reaches back far enough.
+        Raises BackupError."""
         since_ms = sys.maxsize if since_ms is None else since_ms
         for tries_left in reversed(range(TRIES)):
             with ExitStack() as opened:
@@ -70,21 +72,21 @@ class NodeLog:
 
     @property
     def size(self) -> int:
-        """Of the tar."""
+        """The size of the tar in bytes."""
         return size_of_tar({name: size for name, _, size in self._files})
 
     def pieces(self) -> Iterator[bytes]:
-        """The bytes of the tar, once."""
+        """Yield the tar as chunks of bytes."""
         return pieces_of(self.parts())
 
     def parts(self) -> Iterator[bytes | Extent]:
-        """The same for those who can take them from the files. None is empty."""
+        """Yield the tar as non-empty headers, padding and file extents."""
         for name, file, size in self._files:
             yield head_of_part(name, size, 0)
             extent = Extent(file, size)
             if size:
                 yield extent
-            # A file of the journal gives back what it did not need: that was zeros.
+            # A journal segment shrinks when it is closed. The removed bytes were zeros.
             for missing in range(extent.sent, size, PIECE_BYTES):
                 yield bytes(min(PIECE_BYTES, size - missing))
             if padding := padding_of(size):
@@ -98,7 +100,7 @@ class NodeLog:
 def _chosen(
     data: Path, since_ms: float, backups: Path | None
 ) -> tuple[int, list[tuple[str, Path]]]:
-    """From when on, and the files by their names in the tar."""
+    """Return the earliest time covered, and the (name in the tar, path) of each file to export."""
     working = [
         (str(path.relative_to(data)), path) for part in PARTS for path in sorted(data.glob(part))
     ]
@@ -121,7 +123,7 @@ def _chosen(
 
 
 def _from_ms(data: Path, paths: list[Path]) -> int:
-    """Without a snapshot the log has its beginning, if the node has removed nothing."""
+    """Return the time of the oldest snapshot. Without one, return 0 if nothing was compacted."""
     snapshots = [path for path in paths if path.suffix == ".snap"]
     if snapshots:
         return _taken_ms(snapshots[0])
@@ -133,7 +135,7 @@ def _taken_ms(path: Path) -> int:
 
 
 def _kept(folder: Path, since_ms: float, from_ms: int) -> tuple[int, list[tuple[str, Path]]]:
-    """As much of the kept past as that takes."""
+    """Select the archived files needed to reach `since_ms`, and return the time that they reach."""
     kept = kept_in(folder)
     starts = [(_taken_ms(each.path) if each.path.name else 0, each) for each in kept.starts]
     if not starts:
@@ -147,7 +149,7 @@ def _kept(folder: Path, since_ms: float, from_ms: int) -> tuple[int, list[tuple[
 
 
 def is_log(path: Path) -> bool:
-    """Whether such a tar lies there."""
+    """Return whether `path` is a tar exported by `NodeLog`."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
@@ -155,8 +157,8 @@ def is_log(path: Path) -> bool:
 
 
 def unpack_log(path: Path, into: Path) -> None:
-    """Makes a data folder of it that can be read, but is no node's. BackupError if the file is
-    something else, or cut off."""
+    """Unpack an exported log into a folder that replay tools can read but no node should use.
+    Raises BackupError if the file is something else or is truncated."""
     try:
         with tarfile.open(path, "r:") as tar:
             for member in tar:

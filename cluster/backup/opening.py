@@ -1,7 +1,7 @@
-"""Opens a backup, whatever people have made of its file.
+"""Opens a backup even if it was compressed, zipped, packed again or unpacked into a folder.
 
-They compress it, zip it, pack it once more, or their browser unpacks it into a folder. The parts
-are the same; whatever else a file may be is named, so that nobody looks for damage.
+Other well-known file types get a specific error message, so that users do not suspect
+corruption.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from .bundle import Bundle, stream
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, decode_manifest
 
-LAYERS_MAX = 5  # a tar in a tar in a zip
+LAYERS_MAX = 5  # Allows, for example, a tar in a tar in a zip.
 PIECE_BYTES = 1 << 20
-HEAD_BYTES = 32  # tell what a file is
+HEAD_BYTES = 32  # Enough to recognize the file type.
 COMPRESSED: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
@@ -42,17 +42,21 @@ OTHERS = {
     b"Salted__": "is encrypted (openssl): decrypt it first",
     b"age-encryption.org": "is encrypted (age): decrypt it first",
     b"-----BEGIN PGP": "is encrypted (PGP): decrypt it first",
-    b"QRTKEPT1": "is kept log: give a whole backup (full-....tar), and its folder with --log",
-    b"QRTSNAP1": "is a node's snapshot: give a whole backup (full-....tar)",
+    b"QRTKEPT1": (
+        "is kept log, not a backup: give a full backup (full-....tar), and this file's "
+        "folder with --log"
+    ),
+    b"QRTSNAP1": "is a node's snapshot, not a backup: give a full backup (full-....tar)",
     b"<": "is a web page or an error in XML, not a backup: download it again",
 }
-DAMAGED = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)  # what is compressed
+# Errors of a damaged compressed stream.
+DAMAGED = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)
 BROKEN = (*DAMAGED, OSError, tarfile.TarError, zipfile.BadZipFile)
-LOCKED = (RuntimeError, NotImplementedError)  # what zipfile says of a password
+LOCKED = (RuntimeError, NotImplementedError)  # zipfile raises these for an encrypted archive.
 
 
 def open_bundle(path: Path) -> Bundle:
-    """BackupError if there is no backup at `path`; its parts are not looked at yet."""
+    """Open a backup and read its manifest, without verifying its parts. Raises BackupError."""
     with ExitStack() as opened:
         try:
             scratch = opened.enter_context(OwnFolder("quorate-backup-"))
@@ -68,8 +72,8 @@ def open_bundle(path: Path) -> Bundle:
 
 
 def manifest_of(file: BinaryIO) -> Manifest:
-    """Of a backup, however it is packed; little more than its beginning is read. Raises OSError and
-    ValueError."""
+    """Read a backup's manifest, however it is packed, reading little beyond the file's start.
+    Raises OSError or ValueError."""
     with ExitStack() as opened:
         layer: IO[bytes] = file
         for _ in range(LAYERS_MAX):
@@ -89,7 +93,7 @@ def manifest_of(file: BinaryIO) -> Manifest:
 
 
 def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO[bytes]]:
-    """The manifest in an archive, by its name without folders, or whatever comes first there."""
+    """Return the base name and open file of an archive's manifest, or else of its first member."""
     members: list[_Member]
     if is_zip:
         files = opened.enter_context(zipfile.ZipFile(archive))
@@ -101,7 +105,7 @@ def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO
             members.append(member)
             if PurePosixPath(member.name).name == MANIFEST:
                 break
-    members = [one for one in members if not _is_of_a_desktop(one.name)]
+    members = [one for one in members if not _is_desktop_metadata(one.name)]
     if not members:
         raise ValueError("it is empty")
     found = next((one for one in members if PurePosixPath(one.name).name == MANIFEST), members[0])
@@ -109,13 +113,13 @@ def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO
 
 
 def head_of(path: Path) -> bytes:
-    """The first bytes of a file, which tell what it is. Raises OSError."""
+    """Return a file's first bytes, which identify its type. Raises OSError."""
     with path.open("rb") as file:
         return file.read(HEAD_BYTES)
 
 
 def opened(path: Path) -> IO[bytes]:
-    """A file that may be compressed, to read what was in it. Raises OSError."""
+    """Open a file for reading, decompressing it if needed. Raises OSError."""
     head = head_of(path)
     for magic, opener in COMPRESSED.items():
         if head.startswith(magic):
@@ -125,7 +129,7 @@ def opened(path: Path) -> IO[bytes]:
 
 
 def open_plain(path: Path) -> BinaryIO:
-    """As it is."""
+    """Open a file for reading, without decompression."""
     return path.open("rb")
 
 
@@ -137,8 +141,8 @@ class _Member(NamedTuple):
 
 
 def unpacked(path: Path, scratch: Path) -> Path:
-    """The backup at `path` as a plain tar that begins with its manifest: the file itself, if it is
-    one, else a new one in the folder `scratch`. BackupError says what it is instead."""
+    """Return the backup as a plain tar that starts with its manifest: either `path` itself or a new
+    file in `scratch`. Raises BackupError, naming the file type if it is recognized."""
     if not path.exists():
         raise BackupError(f"{path} does not exist")
     found = path
@@ -148,7 +152,7 @@ def unpacked(path: Path, scratch: Path) -> Path:
         except LOCKED as error:
             raise BackupError(f"{path} cannot be unpacked: {error}; unpack it first") from error
         except BROKEN as error:
-            if getattr(error, "filename", None) is not None or _is_of_the_disk(error):
+            if getattr(error, "filename", None) is not None or _is_system_error(error):
                 raise BackupError(f"{path} cannot be unpacked into {scratch}: {error}") from error
             raise BackupError(f"{path} is damaged or cut off: {error}; copy it again") from error
         if found not in (path, following):
@@ -159,12 +163,12 @@ def unpacked(path: Path, scratch: Path) -> Path:
     raise BackupError(f"{path} is not a backup: it is packed more than {LAYERS_MAX} times")
 
 
-def _is_of_the_disk(error: BaseException) -> bool:
+def _is_system_error(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno is not None
 
 
 def _without_a_layer(origin: Path, path: Path, into: Path) -> Path:
-    """`path` itself, if it has none."""
+    """Remove one layer of packing, writing the result to `into`. Return `path` if it has none."""
     if path.is_dir():
         members = [_Member(one.name, partial(open_plain, one)) for one in path.iterdir()]
         return _repacked(origin, members, into)
@@ -208,8 +212,8 @@ def _part(tar: tarfile.TarFile, info: tarfile.TarInfo) -> IO[bytes]:
 
 
 def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
-    """From the parts of a backup a backup; from a single file that file."""
-    files = {PurePosixPath(one.name): one for one in members if not _is_of_a_desktop(one.name)}
+    """Rebuild a backup from its parts, or extract the only member of an archive."""
+    files = {PurePosixPath(one.name): one for one in members if not _is_desktop_metadata(one.name)}
     manifests = [name for name in files if name.name == MANIFEST]
     if len(manifests) == 1:
         folder = manifests[0].parent
@@ -238,8 +242,8 @@ def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
     )
 
 
-def _is_of_a_desktop(name: str) -> bool:
-    """What file managers add by themselves."""
+def _is_desktop_metadata(name: str) -> bool:
+    """Return whether this is a metadata file that macOS or Windows adds to archives."""
     path = PurePosixPath(name)
     return "__MACOSX" in path.parts or path.name.startswith(("._", ".DS_Store", "Thumbs.db"))
 

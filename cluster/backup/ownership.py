@@ -1,11 +1,10 @@
-"""Whose backup folder it is: that of one life of a cluster, from its first start to the loss of its
-data.
+"""Ensures that a backup folder is used by only one incarnation of a cluster.
 
-Addresses and secret name a cluster. One that was started anew with empty folders therefore has the
-name, and the backup folder, of the one that was lost: what it keeps would lie between the files
-that a restore needs, and its retention would remove them. But every data folder has a number of its
-own, and a cluster knows those of all its members, past ones too. The mark on a backup folder names
-the ones of whoever began it.
+The cluster id comes from the addresses and the secret. A cluster restarted with empty data folders
+therefore has the same id and backup folder as the lost one. It would mix its files with those
+needed for a restore, and its retention would delete them. To prevent that, an owner file (the
+"mark") lists the data folder ids of the cluster that uses the folder. A cluster knows the folder
+ids of all its current and former members, so it can recognize its own mark.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ MARK = "life.json"
 
 
 class FolderOwner(msgspec.Struct, frozen=True):
-    """The data folders that a cluster has known; `epoch` counts the changes of its members."""
+    """The data folder ids of a cluster's current and former members, at membership `epoch`."""
 
     epoch: int
     folders: tuple[str, ...]
 
     def knows(self, mark: FolderOwner) -> bool:
-        """The same cluster, at that time or later. (It forgets whoever was removed 64 removals ago;
-        a mark is not left alone for so long.)"""
+        """Return whether this is the cluster that wrote `mark`. A cluster remembers only 64 removed
+        members, but the mark is updated long before that matters."""
         return set(mark.folders) <= set(self.folders)
 
     def has_news_for(self, mark: FolderOwner | None) -> bool:
@@ -35,7 +34,7 @@ class FolderOwner(msgspec.Struct, frozen=True):
 
 
 class MarkedFolder(Protocol):
-    """A backup folder, on a disk or in a store; everything in it blocks."""
+    """A backup folder with an owner file, on disk or in an object store. All methods block."""
 
     @property
     def where(self) -> str: ...
@@ -49,7 +48,7 @@ def encode_life(life: FolderOwner) -> bytes:
 
 
 def decode_life(data: bytes, where: str) -> FolderOwner:
-    """BackupError for what is no mark: then nobody can say whose backup folder it is."""
+    """Parse an owner file. Raises BackupError if it is unreadable, as the owner is then unknown."""
     try:
         return msgspec.json.decode(data, type=FolderOwner)
     except msgspec.DecodeError as error:
@@ -57,10 +56,13 @@ def decode_life(data: bytes, where: str) -> FolderOwner:
 
 
 def refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, applied: int) -> str:
-    """Why a backup folder cannot be that of the cluster `own`, which has come to the entry
-    `applied`; "" if it can. `mark` is None where nobody has left one yet."""
+    """Return why a backup folder cannot belong to the cluster `own`, or "" if it can.
+
+    `mark` is the folder's owner, if any, and `reach` is its highest log index. `applied` is the
+    cluster's applied index.
+    """
     if mark is not None and not own.knows(mark):
         return "it was begun by nodes with other data folders"
     if reach > applied:
-        return f"it reaches log index {reach}, this cluster {applied}"
+        return f"it reaches log index {reach}, but this cluster is only at {applied}"
     return ""

@@ -1,8 +1,9 @@
-"""The history inside a backup: its chunks as they are stored, behind an empty piece that says so.
+"""Writes the job history into a backup, and restores it from there.
 
-Nodes give each other the same chunks, so every later release reads them. Before the cluster's level
-is raised an earlier release may have to read the backup: that one knows single jobs, newest first.
-The steps of finished durable functions are a part of their own, which earlier releases ignore.
+The history part starts with an empty record, followed by chunks in their stored format. Nodes
+exchange the same chunks, so all later releases can read them. Until the feature level is raised, an
+earlier release may have to read the backup, so the part then holds single jobs, newest first. The
+steps of finished durable functions are a separate part, which earlier releases ignore.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ from .manifest import STEPS, Manifest
 
 ROWS_PER_CHUNK = 500
 CHUNK_BYTES_MAX = 1 << 30
-ROOM_ROWS = 5_000  # in memory
-RESERVE_BYTES = 128 << 20  # of a node's disk, for its journal
+BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
+RESERVE_BYTES = 128 << 20  # Disk space that must remain for the node's journal.
 FLUSH_S = 60.0
 LENGTH = struct.Struct("<I")
 
@@ -46,20 +47,24 @@ _decode_steps = msgspec.msgpack.Decoder(list[StoredSteps]).decode
 
 
 async def write_history(history: History, index: int, file: BinaryIO, *, as_stored: bool) -> None:
-    """All jobs that log entries up to `index` finished.
+    """Write all jobs that finished up to log entry `index`, and rewind the file.
 
-    Raises BackupError, also when the disk would have too little left, and OSError. The file is left
-    at its beginning."""
+    Raises OSError or BackupError, the latter also if too little disk space would remain.
+    """
     try:
-        await (_copy(history, index, file) if as_stored else _tell(history, index, file))
+        await (
+            _write_stored_chunks(history, index, file)
+            if as_stored
+            else _write_rows(history, index, file)
+        )
     except HistoryError as error:
         raise BackupError(str(error)) from error
-    await asyncio.to_thread(file.seek, 0)  # writes what is left
+    await asyncio.to_thread(file.seek, 0)  # Seeking flushes the buffer, which may block.
 
 
 async def write_steps(history: History, file: BinaryIO) -> bool:
-    """Writes the steps of finished durable functions; False if there are none. Call this after
-    `write_history`, which flushes the history. Raises as that does, and rewinds the file too."""
+    """Write the steps of finished durable functions and rewind the file. Return False if there are
+    none. Call this after `write_history`, which flushes the history; it raises the same errors."""
     last_id = 0
     try:
         while rows := await history.search(partial(Store.steps_after, job_id=last_id)):
@@ -72,7 +77,7 @@ async def write_steps(history: History, file: BinaryIO) -> bool:
 
 
 def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
-    """BackupError for anything but what `write_steps` wrote."""
+    """Yield the rows that `write_steps` wrote. Raises BackupError if they are unreadable."""
     while head := file.read(LENGTH.size):
         try:
             rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
@@ -81,11 +86,12 @@ def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
         yield rows
 
 
-async def _copy(history: History, index: int, file: BinaryIO) -> None:
-    """Chunks that are merged meanwhile come later once more."""
+async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> None:
+    """Copy the history's stored chunks. A chunk that is merged meanwhile may be copied twice."""
     try:
         async with asyncio.timeout(FLUSH_S):
-            with suppress(HistoryError):  # what it had no room for is told as lacking
+            # The manifest reports rows that could not be stored as missing.
+            with suppress(HistoryError):
                 await history.flushed(index)
     except TimeoutError as error:
         raise BackupError(
@@ -99,7 +105,7 @@ async def _copy(history: History, index: int, file: BinaryIO) -> None:
         await asyncio.to_thread(_write, pieces, file)
 
 
-async def _tell(history: History, index: int, file: BinaryIO) -> None:
+async def _write_rows(history: History, index: int, file: BinaryIO) -> None:
     before_id = None
     while True:
         page = await history.list(before_id=before_id, limit=ROWS_PER_CHUNK)
@@ -125,7 +131,7 @@ def _write(pieces: Sequence[bytes], file: BinaryIO) -> None:
 
 
 class Copied:
-    """The jobs of a chunk. Raises what `Copy.rows` does."""
+    """The decoded jobs of one stored history chunk. Errors from `Copy.rows` propagate."""
 
     def __init__(self, data: bytes) -> None:
         self.copy = decode_copy(data)
@@ -139,7 +145,7 @@ class Copied:
 
 
 def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | Copied]:
-    """BackupError for anything but what `write_history` wrote."""
+    """Yield the chunks that `write_history` wrote. Raises BackupError if they are unreadable."""
     decode: Callable[[bytes], list[FinishedJob] | Copied] = _decoder.decode
     while head := file.read(LENGTH.size):
         if len(head) < LENGTH.size:
@@ -157,20 +163,21 @@ def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | Copied]:
 
 
 class Past:
-    """The history file of a node that begins with a backup, while it is filled. Written without the
-    thread that a node's history has: that one waits for a full disk, a restore shall fail.
+    """Fills the history database of a restored node. Every method may raise HistoryError.
 
-    Every method may raise HistoryError."""
+    It bypasses the history's writer thread, which would wait on a full disk where a restore should
+    fail.
+    """
 
     def __init__(self, path: Path) -> None:
         self._store = Store(path)
-        self._lots: list[tuple[int, Sequence[Finished]]] = []
+        self._batches: list[tuple[int, Sequence[Finished]]] = []
         self._steps: list[StoredSteps] = []
         self._waiting = self._step_bytes = self.rows = 0
 
     def read(self, file: BinaryIO, state: State) -> None:
-        """What the backup has of it. Jobs that live in `state`, the backup's, are not history.
-        Raises BackupError, too."""
+        """Load the backup's history, skipping jobs that are live in or newer than `state`. Also
+        raises BackupError."""
         live, next_id = state.tables.jobs, state.next_job_id
         for chunk in read_history(file):
             if isinstance(chunk, Copied):
@@ -183,8 +190,8 @@ class Past:
                     self.add(row.index, [finished_of(row)])
 
     def read_steps(self, file: BinaryIO, state: State) -> None:
-        """The backup's steps. The part may be newer than `state`, so it can name jobs that have not
-        ended there. Raises BackupError, too."""
+        """Load the backup's steps. They may be newer than `state`, so steps of jobs that have not
+        ended there are skipped. Also raises BackupError."""
         live, dead, next_id = state.tables.jobs, state.tables.dead, state.next_job_id
         for rows in read_steps(file):
             for row in rows:
@@ -192,7 +199,7 @@ class Past:
                     self._add_steps(row)
 
     def add_effects(self, index: int, effects: Effects, now_ms: int) -> None:
-        """What a node's history would take from a replayed log entry's jobs."""
+        """Add the jobs and functions that a replayed log entry finished."""
         for job, function in effects.functions_ended:
             self._add_steps(StoredSteps.of(job.id, job.kind.spec.queue, now_ms, function))
         for at, finished in rows_of_entry(effects, index):
@@ -205,31 +212,31 @@ class Past:
             self._write(0)
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        """What a log entry finished."""
-        self._lots.append((index, finished))
+        """Add the jobs that the log entry at `index` finished."""
+        self._batches.append((index, finished))
         self.rows += len(finished)
         self._waiting += len(finished)
-        if self._waiting >= ROOM_ROWS:
+        if self._waiting >= BUFFER_ROWS:
             self._write(0)
 
     def finish(self, index: int, lacks: Sequence[Gap]) -> None:
-        """All is there of what log entries up to `index` finished, but for what it lacks."""
+        """Flush, and mark the history as complete up to `index` except for the gaps in `lacks`."""
         self._write(index, lacks)
 
     def _write(self, index: int, lacks: Sequence[Gap] = ()) -> None:
-        ended = Ended.of(self._lots)
+        ended = Ended.of(self._batches)
         self._store.write(
             ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
             also=[partial(functions.take, rows=self._steps)],
         )  # fmt: skip
-        self._lots, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
+        self._batches, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
 
     def close(self) -> None:
         self._store.close()
 
 
 def lacking(manifest: Manifest) -> list[Gap]:
-    """The stretches of the log whose finished jobs the backup has not."""
+    """Return the log ranges whose finished jobs are missing from the backup."""
     stretches = manifest.history_lacks or ()
     if not manifest.has_history:
         stretches = ((1, manifest.index),)

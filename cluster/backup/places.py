@@ -1,8 +1,8 @@
-"""Where a node was last told to bring its backups: a note in its data folder.
+"""Records in the data folder which backup destinations the node last started with.
 
-A folder that cannot be written is a mistake in new settings, which whoever starts the node can see
-to. Under settings that the node has run with it is an outage, and no reason to stay away from a
-cluster that needs every member: a mount may be late.
+If a new destination is not writable, that is a configuration mistake, and the node refuses to
+start. If a previously used one is not writable, that is an outage, such as a late mount, and the
+node starts anyway because the cluster may need it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ log = logging.getLogger("quorate.backup")
 
 
 class Places(msgspec.Struct, frozen=True):
-    """The folder, "" for none, and a checksum of the store's address, which may have a password."""
+    """The backup folder ("" for none), and a hash of the store's URL, which may contain a
+    password."""
 
     folder: str
     store: str
@@ -34,7 +35,7 @@ class Places(msgspec.Struct, frozen=True):
 
 
 def noted(data: Path) -> Places | None:
-    """None where no node has started yet, or one of a release that wrote no such note."""
+    """Return the recorded destinations, or None if the file is missing or unreadable."""
     try:
         return msgspec.json.decode((data / FILE).read_bytes(), type=Places)
     except (OSError, msgspec.MsgspecError):
@@ -42,8 +43,7 @@ def noted(data: Path) -> Places | None:
 
 
 def note(data: Path, places: Places) -> None:
-    """Durable when this returns, unless the disk is full: then the next start takes the settings
-    for those of before."""
+    """Record the destinations durably. A failure is only logged, and the old record stays."""
     if noted(data) == places:
         return
     try:
@@ -53,8 +53,8 @@ def note(data: Path, places: Places) -> None:
 
 
 def require_place(address: str) -> None:
-    """BackupError for a store that answers, and says that there is no such bucket or no right to
-    it. Raises what the library raises where none answers."""
+    """Raise BackupError if the store reports a missing bucket or denies access. If the store is
+    unreachable, its library's exception propagates."""
     from .store import Store
 
     try:

@@ -1,4 +1,4 @@
-"""Whether a log entry follows from a state, without changing that."""
+"""Tests whether a log entry directly follows a state, without changing that state."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ YES, NO = b"yes", b"no"
 
 
 def follows(state: State, entry: bytes, digest: int) -> bool:
-    """Whether the state has this digest after the entry. Tried in a forked child: there may be no
-    room for a second state of millions of jobs. BackupError if it cannot be tried."""
+    """Return whether applying `entry` gives the state this digest. The test runs in a forked
+    child, because a copy of millions of jobs may not fit in memory. Raises BackupError if the
+    child fails."""
     reader, writer = os.pipe()
     try:
         child = os.fork()
@@ -27,8 +28,11 @@ def follows(state: State, entry: bytes, digest: int) -> bool:
     with os.fdopen(reader, "rb") as answers:
         answer = answers.read(ERROR_BYTES)
     if os.waitpid(child, 0)[1]:
-        said = answer.decode(errors="replace")
-        raise BackupError(f"the entry behind the moment cannot be tried: {said or 'it was killed'}")
+        message = answer.decode(errors="replace")
+        raise BackupError(
+            "the first entry after the restore target cannot be checked: "
+            f"{message or 'the child process was killed'}"
+        )
     return answer == YES
 
 

@@ -1,4 +1,4 @@
-"""From a backup to the data folder of a new cluster's node. Nothing of it needs a running node."""
+"""Verifies a backup, or restores it into the data folder of a new cluster's node, offline."""
 
 from __future__ import annotations
 
@@ -34,10 +34,13 @@ HISTORY_FILE = "history.sqlite"
 
 @dataclass(frozen=True)
 class Restored:
-    """What became of a backup. `running_jobs` are retried (or dead, if that was the last try).
-    `quiet`: a cluster that is restored from it tells nobody of alerts until it is told to.
-    `history_complete` is None if there is no history, or the backup does not say. `state_at` is the
-    cluster's time in that state."""
+    """The summary of a verified or restored backup.
+
+    `running_jobs` were running and are retried, or become dead letters if that was their last
+    attempt. `quiet` means that the restored cluster sends no alerts until an operator resumes them.
+    `history_complete` is None if there is no history or the backup does not say. `state_at` is the
+    cluster time of the state.
+    """
 
     index: int
     state_at: str
@@ -54,8 +57,8 @@ class Restored:
 
 
 def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, int, int]:
-    """(state, index, term). BackupError if this release does not understand it. Step results go to
-    `steps`, or else to the system's temporary folder."""
+    """Load a backup's snapshot and return (state, index, term). Large step results spill to
+    `steps`, or else to the system's temporary folder. Raises BackupError."""
     spill = (steps or StepStore()).spill_now
     with bundle.open(STATE) as file:
         try:
@@ -66,7 +69,7 @@ def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, i
 
 
 def verify(bundle: Bundle) -> tuple[Restored, State]:
-    """Reads everything as a restore would and writes nothing; also the state in it. Raises
+    """Read the whole backup as a restore would, and return its summary and state. Raises
     BackupError."""
     bundle.check()
     state, index, term = load_state(bundle)
@@ -89,10 +92,11 @@ def restore(
     ids_skipped: int,
     fence_above: int = 0,
 ) -> Restored:
-    """Makes `settings.data` the folder of one of the first members of a new cluster.
+    """Restore a backup into `settings.data`, for one of the initial members of a new cluster.
 
-    `target` names a later moment that is reached by replaying kept log. Lock tokens will be larger
-    than `fence_above`. Raises BackupError; the folder is then as it was."""
+    If `target` is given, the kept log is replayed up to it. New fencing tokens will be larger than
+    `fence_above`. Raises BackupError and then leaves the folder as it was.
+    """
     bundle.check()
     steps = StepStore(_scratch_folder(settings.data))
     state, index, term = load_state(bundle, steps)
@@ -101,7 +105,7 @@ def restore(
     try:
         with new_folder(settings.data, settings.advertise) as folder:
             past = Past(settings.data / HISTORY_FILE)
-            grown = _grow(
+            rolled = _roll_forward(
                 state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max,
                 steps,
             )  # fmt: skip
@@ -112,25 +116,25 @@ def restore(
                 settings.advertise,
                 settings.peers,
                 settings.cluster_secret,
-                index=grown.position,
-                term=grown.term,
-                origin=_origin(bundle, grown.position, ids_skipped, state),
+                index=rolled.position,
+                term=rolled.term,
+                origin=_origin(bundle, rolled.position, ids_skipped, state),
                 chunks=snapshot.dump(state),
             )
     except (ConsensusStartError, HistoryError, OSError) as error:
         raise BackupError(str(error)) from error
-    return _summary(bundle, state, *grown, past.rows)
+    return _summary(bundle, state, *rolled, past.rows)
 
 
 def _scratch_folder(data: Path) -> Path | None:
-    """An existing folder on the disk of the data folder, if one can be written."""
+    """Return the data folder or its nearest existing ancestor, or None if that is not writable."""
     nearest = next(each for each in (data.absolute(), *data.absolute().parents) if each.is_dir())
     return nearest if os.access(nearest, os.W_OK) else None
 
 
-class _Grown(NamedTuple):
-    """How far a backup's state has come: to the log entry at `position`, by replaying `entries`.
-    `running` jobs were ended then."""
+class _RolledForward(NamedTuple):
+    """The result of rolling a backup forward: the log index (`position`) and term reached, and the
+    numbers of replayed entries and interrupted jobs."""
 
     position: int
     term: int
@@ -138,7 +142,7 @@ class _Grown(NamedTuple):
     running: int
 
 
-def _grow(
+def _roll_forward(
     state: State,
     position: int,
     term: int,
@@ -148,8 +152,8 @@ def _grow(
     ids_skipped: int,
     level_max: int,
     step_store: StepStore,
-) -> _Grown:
-    """Replays the kept log and ends what ran; all that finished on the way goes to the history."""
+) -> _RolledForward:
+    """Restore the history, replay the kept log, and detach the state from its old cluster."""
     entries = 0
     try:
         if bundle.has(HISTORY):
@@ -169,12 +173,12 @@ def _grow(
         past.finish(position, lacking(bundle.manifest))
     finally:
         past.close()
-    return _Grown(position, term, entries, running)
+    return _RolledForward(position, term, entries, running)
 
 
 def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes:
-    """The same for all members that are restored from this backup to this moment, alike. An earlier
-    release begins with another state, and must not share a log with this one's."""
+    """Return a hash that is equal for members restored to the same state. It includes the changes
+    that earlier releases do not make, so that members with different states cannot share a log."""
     words = [bundle.manifest.parts[STATE].sha256, str(index), str(ids_skipped)]
     if state.awaits_life:
         words.append(f"level {state.level}")

@@ -1,13 +1,12 @@
-"""What changes in a state that leaves its cluster behind.
+"""Detaches a restored state from the cluster that it came from.
 
-The workers of the old cluster are lost: each job that ran there has used its attempt up and is
-retried, or dead. Numbers that the old cluster may have given since the backup are skipped, so that
-nobody who remembers one gets another job, and no worker of old passes for a new one. The first
-leader skips more of them, see `cluster.machine.incarnation.numbers`: a backup may be restored
-twice.
+The old workers are removed, so each running job loses its attempt and is retried or becomes a dead
+letter. Job and worker ids that the old cluster may have issued since the backup are skipped, so
+that no id is reused. The first leader skips more, because a backup can be restored twice (see
+`cluster.machine.incarnation.numbers`).
 
-The old cluster may also go on, beside a copy that somebody tries out. So this one tells nobody of
-alerts, under whose names the other one still tells of its own, until a person lets it.
+The old cluster may still be running while someone tests the restored copy. Alerts are therefore
+paused until an operator resumes them, so that they are not mistaken for the old cluster's.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ SPEAK = f"quorate tasks resume {MESSAGES[1]}"
 
 
 def is_quiet(state: State) -> bool:
-    """Whether a restored cluster has anybody whom it might tell."""
+    """Return whether the state has alert channels, so that a restore pauses its alerts."""
     return len(state.tables.channels) > 0
 
 
@@ -40,13 +39,15 @@ def allows_fencing(level_max: int) -> bool:
 def detach(
     state: State, ids_skipped: int = IDS_SKIPPED, level_max: int = 0
 ) -> tuple[int, Sequence[Finished]]:
-    """Changes the state in place; returns how many jobs were running, and those of them that are
-    dead now. `level_max` bounds the feature level, 0 does not: below that of its numbers a cluster
-    does without them, so that an earlier release can take over."""
+    """Detach the state in place. Return the number of running jobs and those that are now dead.
+
+    `level_max` limits the feature level (0: no limit). Changes that need a higher level are
+    skipped, so that an earlier release can run the restored cluster.
+    """
     workers = list(state.tables.workers)
     running = sum(len(row.running) for row in state.tables.workers.values())
     removals = [RemoveWorker(worker_id, True, REASON) for worker_id in workers]
-    # No job is to blame for the end of its cluster: below that level none is suspected.
+    # Use a lower feature level here, so that no job is suspected of having crashed its worker.
     level, state.level = state.level, min(state.level, MANY)
     _, effects = apply(state, Batch(state.epoch, state.now_ms, [*removals], state.setbacks))
     state.level = level

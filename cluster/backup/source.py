@@ -1,4 +1,4 @@
-"""What a backup is taken from."""
+"""Defines `Source`, the parts of a node that are needed to take a backup."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from cluster.history import History
 
 
 class Source(NamedTuple):
-    """`scratch` is a folder for the copy of the history."""
+    """The parts of a node that a backup reads. `scratch` is a folder for temporary history
+    copies."""
 
     consensus: Consensus
     history: History

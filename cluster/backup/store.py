@@ -1,13 +1,13 @@
-"""A second place for what lies in the backup folder: an object store, or whatever else fsspec
-reaches (`s3://`, `gs://`, `az://`, `sftp://`, `file://`).
+"""Copies backups to and from an object store or any other fsspec URL (`s3://`, `gs://`, `az://`,
+`sftp://`, `file://`).
 
     <address>/<cluster id>/full-<index>-<created ms>.tar
-    <address>/<cluster id>/log-<first index>-<last index>-<life of a node>.kept
+    <address>/<cluster id>/log-<first index>-<last index>-<writer id>.kept
     <address>/<cluster id>/life.json
 
-Objects are written whole and never changed: an object store shows one when all of it is there, and
-where files grow (`sftp://`, `file://`) they have another name until then. One that was cut off all
-the same has another size than its file and is sent again; a reader notices it by its checksums.
+Backup objects appear atomically and are never modified. On `sftp://` and `file://`, they are
+written under a temporary name and then renamed. If an object is truncated anyway, its size differs
+from the local file's and it is uploaded again; readers detect it by its checksums.
 """
 
 from __future__ import annotations
@@ -35,25 +35,24 @@ from .writable import require_folder
 
 NO_LOG = float("inf")
 EXTRA = "pip install 'quorate[stores]'"
-WRITER = secrets.token_hex(4)  # one per process: a new try writes over what a broken one left
+WRITER = secrets.token_hex(4)  # One per process, so that a retry overwrites its own partial upload.
 
 
 def is_address(text: str) -> bool:
-    """Rather than the path of a file."""
+    """Return whether the text is a URL instead of a local path."""
     return "://" in text
 
 
 def reason(error: Exception) -> str:
-    """Of a library's error, in words. Not its `repr`: some have a request's headers in them, and so
-    the password."""
+    """Describe a store library's error. This avoids `repr`, which may include request headers with
+    credentials."""
     if isinstance(error, BackupError):
         return str(error)
     return f"{type(error).__name__}: {without_credentials(str(error))}"
 
 
 def require_known(address: str) -> None:
-    """Raises BackupError when nothing is installed that knows such an address. Connects to nothing,
-    so the answer is the same whether the store is up or not."""
+    """Raise BackupError if no installed package supports the URL. This does not connect."""
     if importlib.util.find_spec("fsspec") is None:
         raise BackupError(f"{address}: an object store needs fsspec: {EXTRA}")
     import fsspec
@@ -62,40 +61,41 @@ def require_known(address: str) -> None:
     try:
         for scheme in schemes:
             fsspec.get_filesystem_class(scheme)
-    except (ImportError, ValueError) as error:  # it says which package is missing
+    except (ImportError, ValueError) as error:  # The error names the missing package.
         raise BackupError(f"{address} cannot be reached: {error}") from error
 
 
 class Store:
-    """One folder of objects; everything in it blocks."""
+    """One folder in an fsspec store. All methods block, and the store library's errors
+    propagate."""
 
     def __init__(self, address: str) -> None:
-        """Some connect already here. Raises BackupError when the address or what it takes to reach
-        it is not known, and what the library raises."""
+        """Open the store, which for some schemes connects at once. Raises BackupError if the URL is
+        invalid or its package is missing."""
         require_known(address)
         import fsspec
         from fsspec.implementations.local import LocalFileSystem
 
         try:
-            # Not a connection that the library has kept: it may have broken since.
+            # Avoid a cached connection, which may have broken.
             self._files, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
         except ValueError as error:
             raise BackupError(f"{address} cannot be reached: {error}") from error
         self._is_folder = isinstance(self._files, LocalFileSystem)
         self._is_sftp = "sftp" in self._files.protocol
-        # Where paths begin with a bucket there are no folders, and to make one makes the bucket.
+        # Bucket-based stores have no folders, and creating one would create the bucket.
         self._has_folders = self._root.startswith("/")
         self.address = address
 
     def sizes(self) -> dict[str, int]:
-        """Of all objects, by name; none where nothing is. Raises what the library raises."""
+        """Return the size of each object by name, or {} if the folder does not exist."""
         try:
             return self.listed()
         except FileNotFoundError:
             return {}
 
     def listed(self) -> dict[str, int]:
-        """As `sizes`, but FileNotFoundError where nothing is."""
+        """Return the size of each object by name. Raises FileNotFoundError for a missing folder."""
         self._files.invalidate_cache()
         found: list[dict[str, Any]] = self._files.ls(self._root, detail=True)
         return {one["name"].rsplit("/", 1)[-1]: one["size"] or 0 for one in found}
@@ -105,7 +105,7 @@ class Store:
         return without_credentials(self.address)
 
     def mark(self) -> bytes | None:
-        """What whoever began it left here."""
+        """Return the contents of the owner file, or None if there is none."""
         self._files.invalidate_cache()
         try:
             found: bytes = self._files.cat_file(f"{self._root}/{MARK}")
@@ -114,7 +114,7 @@ class Store:
         return found
 
     def put_mark(self, data: bytes) -> None:
-        """BackupError where there is no such bucket."""
+        """Write the owner file. Raises BackupError if the bucket does not exist."""
         with self._place():
             if self._is_folder:
                 replace_file(Path(f"{self._root}/{MARK}"), [data])
@@ -123,8 +123,8 @@ class Store:
 
     @contextlib.contextmanager
     def _place(self) -> Iterator[None]:
-        """For what is written inside. A folder is made if need be, a bucket never: a misspelt one
-        would get the backups, and whoever owns the right one would look for them in vain."""
+        """Wrap a write, creating the folder if needed. A bucket is never created, because a
+        misspelled name would silently receive the backups."""
         if self._is_folder:
             make_folder(Path(self._root))
         elif self._has_folders:
@@ -132,13 +132,12 @@ class Store:
         try:
             yield
         except FileNotFoundError as error:
-            if self._has_folders or error.filename is not None:  # a file of this machine
+            if self._has_folders or error.filename is not None:  # The missing file is local.
                 raise
             raise self._no_bucket() from error
 
     def require_bucket(self) -> None:
-        """BackupError where there is no such bucket, or a folder of this machine that cannot be
-        written. Raises what the library raises."""
+        """Raise BackupError if the bucket does not exist, or if a local folder is not writable."""
         if self._is_folder:
             require_folder(Path(self._root))
         if self._has_folders:
@@ -159,15 +158,15 @@ class Store:
         )
 
     def reach(self, *, exact: bool) -> int:
-        """The highest log index of which there is anything, 0 if there is nothing. The names of
-        objects are always exact."""
+        """Return the highest log index in the store, or 0. Object names always give the exact
+        index."""
         names = self.sizes()
         fulls = [_full_index(name) for name in names if FULL.fullmatch(name)]
         logs = [int(_last(name)) for name in names if _last(name) != NO_LOG]
         return max(fulls + logs, default=0)
 
     def put(self, path: Path, name: str) -> None:
-        """BackupError where there is no such bucket."""
+        """Upload a file as `name`. Raises BackupError if the bucket does not exist."""
         with self._place():
             self._put(path, f"{self._root}/{name}")
 
@@ -182,7 +181,8 @@ class Store:
             put_file(self._files, path, target)
 
     def _rename(self, part: str, target: str) -> None:
-        """Over what is there needs an extension of OpenSSH's; other servers want a free name."""
+        """Rename over SFTP. Overwriting needs an OpenSSH extension, so fall back to deleting
+        first."""
         try:
             self._files.mv(part, target)
         except OSError:
@@ -191,7 +191,7 @@ class Store:
             self._files.ftp.rename(part, target)
 
     def open(self, name: str) -> BinaryIO:
-        """An object, to read some of it."""
+        """Open an object for reading, without downloading all of it."""
         file: BinaryIO = self._files.open(f"{self._root}/{name}", "rb")
         return file
 
@@ -205,23 +205,22 @@ class Store:
 
 
 class Copies:
-    """Brings the files of a backup folder into a store, and takes out what nobody
-    needs."""
+    """Uploads a backup folder's files to a store, and applies retention to both."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.holdings = Holdings(self._open)
-        self._names: dict[tuple[Path, int], str] = {}  # of log files, by their size
+        self._names: dict[tuple[Path, int], str] = {}  # Object names of log files, by (path, size).
         self.sent_total = 0
-        self.is_listed = False  # `newest` is what is there
-        self.newest = (0, 0)  # index and moment (ms) of the newest whole backup in the store
+        self.is_listed = False  # Whether `newest` has been read from the store.
+        self.newest = (0, 0)  # Index and time (ms) of the newest full backup in the store.
 
     def _open(self, name: str) -> BinaryIO:
-        return self.store.open(name)  # which may be another one by now
+        return self.store.open(name)  # `self.store` may have been replaced since `__init__`.
 
     def send(self, folder: Path) -> None:
-        """Whatever the folder has and the store has not. A log file should be at its end; one that
-        is not is sent as it is, and once more when it has grown. Raises what the library raises."""
+        """Upload the files that the store lacks. A log file that is still open is uploaded as it
+        is, and again after it has grown."""
         there = self.store.sizes()
         self._note_newest(there)
         for path, name, size in self._files(folder):
@@ -231,7 +230,8 @@ class Copies:
         self._note_newest(there)
 
     def _put(self, path: Path, name: str) -> bool:
-        """False if another node, which shares the folder, has cleared the file away meanwhile."""
+        """Upload a file. Return False if another node that shares the folder has just deleted
+        it."""
         try:
             self.store.put(path, name)
         except FileNotFoundError:
@@ -246,9 +246,9 @@ class Copies:
         self.newest = max(((int(match[1]), int(match[2])) for match in matches), default=(0, 0))
 
     def prune(self, folder: Path, keep: int, *, leads: bool) -> None:
-        """All but the newest `keep` whole backups goes, and the log that only older ones need: out
-        of the folder, and by the leader out of the store. What has finished jobs that no newer one
-        has stays. Raises what the library raises."""
+        """Delete all but the newest `keep` full backups, and the log that only older ones need,
+        from the folder and (on the leader) from the store. The store keeps a backup with finished
+        jobs that no newer one has."""
         names = self.store.sizes()
         fulls = sorted(name for name in names if FULL.fullmatch(name))
         if len(fulls) < keep:
@@ -263,14 +263,14 @@ class Copies:
         self._names = {key: name for key, name in self._names.items() if key[0].exists()}
 
     def _files(self, folder: Path) -> list[tuple[Path, str, int]]:
-        """(path, its name in the store, size) of what belongs there."""
+        """Return (path, object name, size) for each file that belongs in the store."""
         if not folder.is_dir():
             return []
         found = []
         for path in sorted(folder.iterdir()):
             if path.suffix == PART:
-                continue  # it will have another name
-            with contextlib.suppress(FileNotFoundError):  # another node has cleared it away
+                continue  # It is still being written.
+            with contextlib.suppress(FileNotFoundError):  # Another node has deleted it.
                 size = path.stat().st_size
                 if name := self._name(path, size):
                     found.append((path, name, size))
@@ -290,7 +290,7 @@ class Copies:
 
 
 def _is_old(name: str, oldest: str) -> bool:
-    """A whole backup before the oldest one that stays, or log that ends no later than it."""
+    """Return whether an object is a backup before `oldest`, or log that ends no later than it."""
     if FULL.fullmatch(name):
         return name < oldest
     return _last(name) <= _full_index(oldest)
@@ -303,13 +303,14 @@ def _full_index(name: str) -> int:
 
 
 def _last(name: str) -> float:
-    """The last entry in a log object; what is none is never old."""
+    """Return the last index in a log object's name, or infinity for any other name."""
     parts = name.split("-")
     return int(parts[2]) if LOG.fullmatch(name) and len(parts) == 4 else NO_LOG
 
 
 def fetched(text: str, folder: Path) -> Path:
-    """A whole backup as a file: the path itself, or what lies at the address. BackupError."""
+    """Return a local path for a backup, downloading it to `folder` if needed. Raises
+    BackupError."""
     if not is_address(text):
         return Path(text)
     root, _, name = text.rpartition("/")
@@ -317,12 +318,13 @@ def fetched(text: str, folder: Path) -> Path:
         return Store(root).get(name, folder)
     except BackupError:
         raise
-    except Exception as error:  # of whatever library stands behind the address
+    except Exception as error:  # Store libraries raise their own exception types.
         raise BackupError(f"{text} cannot be read: {reason(error)}") from error
 
 
 def fetched_log(text: str, folder: Path, after: int) -> Path:
-    """A folder with the kept log behind an index. BackupError, also where there is no log."""
+    """Return a local folder with the kept log after index `after`, downloading it if needed. Raises
+    BackupError, also if there is no log."""
     try:
         if not is_address(text):
             _require_log(text, [path.name for path in Path(text).iterdir()])
@@ -333,7 +335,7 @@ def fetched_log(text: str, folder: Path, after: int) -> Path:
         logs = [name for name in names if COPY.search(name)]
         newest = max(logs, key=lambda name: (_last(name) != NO_LOG, _last(name)))
         for name in logs:
-            if _last(name) > after or name == newest:  # which tells whether the log came so far
+            if _last(name) > after or name == newest:  # The newest file shows where the log ends.
                 store.get(name, folder)
     except BackupError:
         raise
@@ -343,7 +345,8 @@ def fetched_log(text: str, folder: Path, after: int) -> Path:
 
 
 def _require_log(text: str, names: list[str]) -> None:
-    """Nothing found would pass for nothing done since the backup."""
+    """Raise BackupError if there is no log file, which would look like no changes since the
+    backup."""
     if not any(map(COPY.search, names)):
         raise BackupError(
             f"{text} has no kept log (log-....kept): give the folder that the backups are in, "

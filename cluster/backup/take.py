@@ -1,4 +1,4 @@
-"""Takes a backup of this node's replica while it goes on working."""
+"""Takes a backup of this node's replica while the node keeps running."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from .whole import replace_file
 
 @dataclass
 class Taken:
-    """A backup ready to be sent; `close()` gives its files up."""
+    """A backup whose files are open and ready to send. Call `close()` when done."""
 
     manifest: Manifest
     files: dict[str, BinaryIO]
     _open: ExitStack
 
     def parts(self) -> Iterator[bytes | Extent]:
-        """Those of the backup, once."""
+        """Yield the backup as tar headers, padding and file extents."""
         return parts_of(self.manifest, self.files)
 
     def close(self) -> None:
@@ -40,10 +40,10 @@ class Taken:
 
 
 async def take(source: Source, state: State, now_ms: int, *, with_history: bool) -> Taken:
-    """A backup of all that this node has applied. BackupError says why there is none."""
+    """Take a backup of everything that this node has applied. Raises BackupError."""
     try:
         return await _take(source, state, now_ms, with_history)
-    except OSError as error:  # also of a file that is closed while its disk is full
+    except OSError as error:  # Closing a file on a full disk also raises this.
         raise BackupError(f"no backup can be made from {source.scratch}: {error}") from error
 
 
@@ -62,7 +62,8 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
         lacks = source.history.lacking(index) if with_history else None
         if with_history:
             file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
-            as_stored = state.level >= RELAYS  # then no earlier release will read it
+            # At this level, no earlier release will read the backup.
+            as_stored = state.level >= RELAYS
             await write_history(source.history, index, file, as_stored=as_stored)
             files[HISTORY] = file
             parts[HISTORY] = await asyncio.to_thread(measure, file)
@@ -89,7 +90,8 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
 
 
 class _Measured:
-    """A file that is measured while it is read: the checksum is of the bytes that were examined."""
+    """A file wrapper that hashes what is read, so the checksum covers exactly the verified
+    bytes."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -107,10 +109,11 @@ class _Measured:
 
 
 def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
-    """(cluster, index, term, size and checksum); the file is back at its beginning.
+    """Verify a snapshot, rewind it, and return (cluster id, index, term, size and checksum).
 
-    BackupError if a byte is not as it was written. The file may be an old one, and rot with a
-    fitting checksum would pass for a backup."""
+    Raises BackupError on damage. An old file may have decayed, and a fresh checksum would hide
+    that.
+    """
     measured = _Measured(snap)
     try:
         cluster, index, term, chunks = read_copy(measured)
@@ -123,6 +126,6 @@ def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
 
 
 def write_file(taken: Taken, path: Path) -> None:
-    """The backup as a file that appears whole or not at all, durably. Raises OSError."""
+    """Write the backup to `path`, atomically and durably. Raises OSError."""
     with closing(taken):
         replace_file(path, stream(taken.manifest, taken.files))

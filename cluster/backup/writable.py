@@ -1,4 +1,4 @@
-"""Whether a folder takes backups, and what to do when it does not."""
+"""Checks that a backup folder is writable, and suggests a fix if it is not."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .whole import make_folder, part_name
 
 PROBE = "probe"
 PROBE_BYTES = 4096
-CURES = {
+FIXES = {
     errno.EROFS: "mount it for writing",
     errno.ENOSPC: "free space there",
     errno.EDQUOT: "free space there, or raise the quota",
@@ -19,13 +19,13 @@ CURES = {
     errno.ENOTDIR: "a file is in its place: move that away, or name another folder",
     errno.ENOENT: "mount it, or name another folder",
 }
-RIGHTS = (errno.EACCES, errno.EPERM)
-AWAY = "see to the disk or the mount that it is on"
+PERMISSION_ERRORS = (errno.EACCES, errno.EPERM)
+DEFAULT_FIX = "check the disk or the mount that it is on"
 
 
 def require_writable(folder: Path) -> None:
-    """Makes the folder if need be, writes a little into it and removes that. Raises OSError; may
-    hang with a mount."""
+    """Create the folder if needed, then write and delete a test file. Raises OSError, and may hang
+    on an unresponsive mount."""
     make_folder(folder)
     path = folder / part_name(PROBE)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -38,18 +38,18 @@ def require_writable(folder: Path) -> None:
 
 
 def with_cure(error: OSError) -> str:
-    """What is wrong with a folder, and what would help."""
-    if error.errno in RIGHTS:
-        cure = f"let the user that runs this node (uid {os.geteuid()}) write there"
+    """Describe a folder's I/O error together with a suggested fix."""
+    if error.errno in PERMISSION_ERRORS:
+        fix = f"let the user that runs this node (uid {os.geteuid()}) write there"
     elif error.errno is None:
         return str(error) or type(error).__name__
     else:
-        cure = CURES.get(error.errno, AWAY)
-    return f"{error.strerror or error}: {cure}"
+        fix = FIXES.get(error.errno, DEFAULT_FIX)
+    return f"{error.strerror or error}: {fix}"
 
 
 def require_folder(folder: Path) -> None:
-    """BackupError for one that takes no backups. May hang with a mount."""
+    """Raise BackupError if the folder is not writable. This may hang on an unresponsive mount."""
     try:
         require_writable(folder)
     except OSError as error:

@@ -1,7 +1,11 @@
-"""The one place that reads a clock, so that whoever needs the time says so in its signature.
+"""Clocks, and protection against wall clocks that jump.
 
-It offers no sleeping: waiting belongs to the event loop, and a timer that matters to the cluster
-belongs to the replicated timer wheel.
+Code that needs the time takes a `Clock` as an argument. `SystemClock` reads the host's clocks and
+`ManualClock` is for tests. A node wraps its clock in a `GuardedClock`, which follows a jump only if
+other members or an operator confirm it, or the clock stays steady afterwards (see `Guard`).
+
+Clocks cannot sleep. Use the event loop to wait, and the replicated timer wheel for timers that
+matter to the cluster.
 """
 
 from cluster.clock.guard import WAIT_MS, Change, Guard, Trust, Votes, agreement

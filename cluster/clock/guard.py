@@ -1,18 +1,17 @@
-"""Decides which time a node runs at when its wall clock jumps or differs from the others'.
+"""Decides which time a node uses when its wall clock jumps or differs from the other members'.
 
-Pure: readings come as arguments. Clocks are compared by their *base*, wall time minus elapsed time:
-it stays the same while a clock runs, moves a little when it is slewed and much when it is stepped.
-The rules, in the order in which they win:
+The logic is pure: clock readings are passed in. Clocks are compared by their *base*, which is wall
+time minus elapsed (monotonic) time. The base is constant while a clock runs normally, moves
+slightly when the clock is slewed, and moves far when it is stepped. The rules, by precedence:
 
-1. What an operator accepted holds until this clock agrees with a majority again.
-2. A majority of the voters' clocks that agree with each other is right: a wall clock among them
-   is adopted, however far it jumped, if they were read after the jump (one that was wrong by as
-   much a while ago does not vouch for it); another is refused, and the majority's time is taken.
-   But clocks that jumped together prove nothing at first, as one source may have moved them all:
-   one of the others must have run steadily (see `Trust`).
-3. Else the wall clock is adopted while it moves by no more than the bound between two looks. When
-   it moves further it is refused: time runs on with elapsed time until the wall clock is back. Who
-   has nobody to ask follows it once it has run steadily.
+1. A wall clock that an operator accepted is used until it agrees with a majority again.
+2. If a majority of the voters' clocks agree, they are right. A wall clock in that majority is
+   adopted however far it jumped, provided that the others were read after the jump. A wall clock
+   outside it is rejected, and the node uses the majority's time. One time source may have moved all
+   clocks together, so at least one of the other clocks must have run steadily (see `Trust`).
+3. Otherwise the wall clock is used while it moves by no more than the bound between two readings.
+   After a larger jump it is rejected, and time advances with elapsed time until the wall clock
+   returns. A single-node cluster follows the wall clock once it has run steadily.
 """
 
 from __future__ import annotations
@@ -24,24 +23,28 @@ from typing import Literal
 
 CHANGES_KEPT = 64
 
-WAIT_MS = 300_000  # from a jump that elapsed time contradicts until the clock counts as steady
-FORMER_MAX = 16  # times that the wall clock ran at before
+WAIT_MS = 300_000  # After a jump, a clock counts as steady once it has run this long.
+FORMER_MAX = 16  # How many earlier bases of the wall clock are remembered.
 
 Kind = Literal["refused", "outvoted", "returned", "majority", "steady", "operator"]
 
 
 class Trust(IntEnum):
-    """How well elapsed time speaks for a wall clock."""
+    """How far a wall clock can be trusted, judged by its agreement with elapsed time."""
 
-    JUMPED = 0  # it contradicts it, since lately
-    NEW = 1  # its node began a while ago, and it has not jumped since
-    STEADY = 2  # they have agreed for long
+    JUMPED = 0  # The clock jumped recently.
+    NEW = 1  # The node started recently, and the clock has not jumped since.
+    STEADY = 2  # The clock has run for the waiting period without a jump.
 
 
 @dataclass(frozen=True)
 class Change:
-    """`refused` and `outvoted` begin a refusal, the others end it and name the reason. `moved_ms`
-    is by how much the node's time moved; `off_ms` how far the wall clock was from it before."""
+    """An event in which the guard began or stopped rejecting the wall clock.
+
+    The kinds `refused` and `outvoted` begin a rejection; the others end it and give the reason.
+    `off_ms` is the wall clock's offset from the node's time, and `moved_ms` is how far the node's
+    time moved.
+    """
 
     kind: Kind
     off_ms: int
@@ -50,9 +53,12 @@ class Change:
 
 @dataclass(frozen=True)
 class Votes:
-    """What is known of the clocks of the members that vote: the bases of the others' that were read
-    lately, how many vote in all, and whether this node is one of them. All of them were asked at
-    `since_ms` of elapsed time or later. `trust` goes with `others_ms`; empty: all are steady."""
+    """The latest readings of the other voters' clocks.
+
+    `others_ms` holds their bases, `voters` is the total number of voters, and `own_votes` says
+    whether this node is one. All readings were requested at elapsed time `since_ms` or later.
+    `trust` is parallel to `others_ms`; empty means that all are steady.
+    """
 
     others_ms: tuple[int, ...] = ()
     voters: int = 1
@@ -61,7 +67,7 @@ class Votes:
     trust: tuple[Trust, ...] = ()
 
     def trust_near(self, base_ms: int, bound_ms: int) -> Trust:
-        """The best among the others' clocks that agree with this base."""
+        """Return the highest trust among the other clocks that agree with `base_ms`."""
         trust = self.trust or (Trust.STEADY,) * len(self.others_ms)
         near = [
             each
@@ -72,30 +78,34 @@ class Votes:
 
 
 class WallTime:
-    """For how long a wall clock has run at the time that it shows, by elapsed time.
+    """Tracks how long a wall clock has run at its current base.
 
-    One that comes back to where it was before it jumped is as trusted as it was then."""
+    A clock that jumps back to an earlier base regains the trust that it had there.
+    """
 
     def __init__(self, bound_ms: int, wait_ms: int) -> None:
         self._bound_ms = bound_ms
         self._wait_ms = wait_ms
         self._base_ms: int | None = None
-        self._since_ms = 0  # what it ran at this base before counts, too
+        self._since_ms = 0  # Backdated by the time spent at this base earlier.
         self._has_jumped = False
-        self._former: deque[tuple[int, int]] = deque(maxlen=FORMER_MAX)  # base, for how long
+        self._earlier_bases: deque[tuple[int, int]] = deque(maxlen=FORMER_MAX)  # (base, duration)
 
     def look(self, base_ms: int, elapsed_ms: int) -> None:
         before_ms, self._base_ms = self._base_ms, base_ms
         if before_ms is None:
             self._since_ms = elapsed_ms
         elif abs(base_ms - before_ms) > self._bound_ms:
-            self._former.append((before_ms, elapsed_ms - self._since_ms))
+            self._earlier_bases.append((before_ms, elapsed_ms - self._since_ms))
             self._since_ms = elapsed_ms - self._known_ms(base_ms)
             self._has_jumped = True
 
     def _known_ms(self, base_ms: int) -> int:
-        """How long it ran here before; each stay holds those before it."""
-        stays = (ms for known_ms, ms in self._former if abs(known_ms - base_ms) <= self._bound_ms)
+        """Return how long the clock ran at this base earlier. The stored durations are
+        cumulative."""
+        stays = (
+            ms for known_ms, ms in self._earlier_bases if abs(known_ms - base_ms) <= self._bound_ms
+        )
         return max(stays, default=0)
 
     def trust(self, elapsed_ms: int) -> Trust:
@@ -105,9 +115,11 @@ class WallTime:
 
 
 def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
-    """The base that more than half of the voters share, or None.
+    """Return the base that more than half of the voters agree on, or None.
 
-    A clock alone proves nothing, so one of the others' is always among them."""
+    The result is None without a reading from another member, because a clock cannot confirm
+    itself.
+    """
     bases = sorted([*votes.others_ms, own_ms] if votes.own_votes else votes.others_ms)
     best: list[int] = []
     for first, base in enumerate(bases):
@@ -120,20 +132,21 @@ def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
 
 
 class Guard:
-    """The time of one node. `read` at every look, `consult` when other clocks are known."""
+    """Decides one node's time. Call `read` for every clock reading, and `consult` when readings
+    from other members arrive."""
 
     def __init__(self, bound_ms: int, wait_ms: int = WAIT_MS) -> None:
         self.bound_ms = bound_ms
         self.wall = WallTime(bound_ms, wait_ms)
         self.is_refusing = False
-        self.refused_at_ms = 0  # by elapsed time: since then, if it is refusing
-        self.is_vouched = False  # a majority was seen to agree, at least once
-        self.is_accepted = False  # by an operator, against the majority
+        self.refused_at_ms = 0  # The elapsed time at which the current rejection began.
+        self.is_vouched = False  # Whether a majority has agreed at least once.
+        self.is_accepted = False  # Whether an operator has overruled the majority.
         self.changes: deque[Change] = deque(maxlen=CHANGES_KEPT)
         self._base_ms: int | None = None
 
     def read(self, wall_ms: int, elapsed_ms: int) -> int:
-        """The time to run at."""
+        """Return the time that the node should use, given these readings."""
         own_ms = wall_ms - elapsed_ms
         self.wall.look(own_ms, elapsed_ms)
         base_ms = own_ms if self._base_ms is None else self._base_ms
@@ -141,7 +154,7 @@ class Guard:
         if abs(off_ms) <= self.bound_ms:
             self._base_ms = own_ms
             if self.is_refusing:
-                self._ends("returned", off_ms, off_ms)
+                self._end_rejection("returned", off_ms, off_ms)
             return wall_ms
         if not self.is_refusing:
             self.is_refusing, self.refused_at_ms = True, elapsed_ms
@@ -149,7 +162,7 @@ class Guard:
         return base_ms + elapsed_ms
 
     def consult(self, wall_ms: int, elapsed_ms: int, votes: Votes) -> None:
-        """Compare with the other clocks."""
+        """Compare with the other voters' clocks, and adopt or reject the wall clock."""
         now_ms = self.read(wall_ms, elapsed_ms)
         shared_ms = agreement(wall_ms - elapsed_ms, votes, self.bound_ms)
         own_trust = self.wall.trust(elapsed_ms)
@@ -172,7 +185,8 @@ class Guard:
             self.changes.append(Change("outvoted", wall_ms - shared_now_ms, moved_ms))
 
     def accept(self, wall_ms: int, elapsed_ms: int) -> bool:
-        """The operator says that the wall clock is right; False when it was not refused."""
+        """Adopt the wall clock on an operator's order. Return False if it was not being
+        rejected."""
         now_ms = self.read(wall_ms, elapsed_ms)
         if not self.is_refusing:
             return False
@@ -182,8 +196,8 @@ class Guard:
 
     def _follow(self, kind: Kind, wall_ms: int, elapsed_ms: int, now_ms: int) -> None:
         self._base_ms = wall_ms - elapsed_ms
-        self._ends(kind, wall_ms - now_ms, wall_ms - now_ms)
+        self._end_rejection(kind, wall_ms - now_ms, wall_ms - now_ms)
 
-    def _ends(self, kind: Kind, off_ms: int, moved_ms: int) -> None:
+    def _end_rejection(self, kind: Kind, off_ms: int, moved_ms: int) -> None:
         self.is_refusing = False
         self.changes.append(Change(kind, off_ms, moved_ms))

@@ -1,4 +1,4 @@
-"""The clock that a node's parts are given: the machine's, unless that jumps (see `guard.py`)."""
+"""The clock that all parts of a node use: the host's clock, protected against jumps by `Guard`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from cluster.clock.guard import WAIT_MS, Change, Guard, Trust, Votes
 from cluster.clock.system import Clock
 
-READ_MS_MAX = 20  # between two looks at elapsed time with one at the wall clock in between
+READ_MS_MAX = 20  # A reading is repeated if it takes longer than this.
 READS_MAX = 3
 
 
 @dataclass(frozen=True)
 class Reading:
-    """All that one look tells. `wall_ms` is the machine's own, `now_ms` what this node runs at."""
+    """One reading of all clocks. `wall_ms` is the host's time; `now_ms` is the time the node
+    uses."""
 
     wall_ms: int
     elapsed_ms: int
@@ -23,14 +24,17 @@ class Reading:
 
     @property
     def off_ms(self) -> int:
-        """How far the wall clock is ahead of the time that this node runs at."""
+        """How far the wall clock is ahead of the time that this node uses."""
         return self.wall_ms - self.now_ms
 
 
 class GuardedClock:
-    """`bound_ms`: a wall clock that moves further at once is not followed, not even if all do, for
-    `wait_ms`. `elapsed_ms` must go on
-    while the machine sleeps; without it the clock's monotonic time is taken. Any thread may ask."""
+    """A thread-safe clock that does not follow a sudden jump of the wall clock.
+
+    A jump of more than `bound_ms` is ignored for `wait_ms`, even if all members jumped together.
+    `elapsed_ms` must keep counting while the host is suspended; the default is the clock's
+    monotonic time.
+    """
 
     def __init__(
         self,
@@ -47,7 +51,7 @@ class GuardedClock:
 
     def now_ms(self) -> int:
         with self._lock:
-            return self.guard.read(*self._look())
+            return self.guard.read(*self._sample())
 
     def monotonic_ms(self) -> int:
         return self._clock.monotonic_ms()
@@ -57,35 +61,37 @@ class GuardedClock:
 
     def read(self) -> Reading:
         with self._lock:
-            wall_ms, elapsed_ms = self._look()
+            wall_ms, elapsed_ms = self._sample()
             return Reading(wall_ms, elapsed_ms, self.guard.read(wall_ms, elapsed_ms))
 
     def consult(self, votes: Votes) -> None:
         """Compare with the clocks of the other members."""
         with self._lock:
-            self.guard.consult(*self._look(), votes)
+            self.guard.consult(*self._sample(), votes)
 
     def accept(self) -> bool:
-        """The operator says that the wall clock is right; False when it was not refused."""
+        """Adopt the wall clock on an operator's order. Return False if it was not being
+        rejected."""
         with self._lock:
-            return self.guard.accept(*self._look())
+            return self.guard.accept(*self._sample())
 
     def trust(self) -> Trust:
-        """How well elapsed time speaks for the wall clock."""
+        """Return how far the wall clock can be trusted."""
         with self._lock:
-            wall_ms, elapsed_ms = self._look()
+            wall_ms, elapsed_ms = self._sample()
             self.guard.read(wall_ms, elapsed_ms)
             return self.guard.wall.trust(elapsed_ms)
 
     def changes(self) -> list[Change]:
-        """What happened since this was asked last."""
+        """Return and clear the guard's events since the last call."""
         with self._lock:
             found = list(self.guard.changes)
             self.guard.changes.clear()
         return found
 
-    def _look(self) -> tuple[int, int]:
-        """Both clocks at one moment: a process that is paused between them would see a jump."""
+    def _sample(self) -> tuple[int, int]:
+        """Read wall and elapsed time together. Retry after a pause, which would look like a
+        jump."""
         for _ in range(READS_MAX):
             before_ms = self._elapsed_ms()
             wall_ms = self._clock.now_ms()

@@ -1,15 +1,15 @@
-"""Which machine's clock a process reads: nodes that share a kernel share it, also in containers."""
+"""Identifies the host whose clock a process reads. Containers on one kernel share a clock."""
 
 import platform
 import uuid
 from hashlib import blake2b
 from pathlib import Path
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # of the kernel, not of the container
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # The same in all containers of a host.
 
 
 def host_id() -> str:
-    """The same for all that run under one kernel, and for nobody else. Tells nothing about it."""
+    """Return an opaque id that is equal for exactly the processes that share this kernel."""
     try:
         name = BOOT_ID.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):

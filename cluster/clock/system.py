@@ -1,11 +1,11 @@
-"""What a clock is, the machine's own, and one for tests."""
+"""The `Clock` protocol, the system clock, and a manual clock for tests."""
 
 import time
 from typing import Protocol
 
 
 class Clock(Protocol):
-    """What the leader's actors are given."""
+    """A source of wall time and monotonic time."""
 
     def now_ms(self) -> int:
         """Milliseconds since 1970 in UTC: may jump when the machine's clock is corrected."""
@@ -15,7 +15,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's own clocks."""
+    """Reads the host's wall clock and monotonic clock."""
 
     __slots__ = ()
 
@@ -30,8 +30,8 @@ _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def elapsed_ms() -> int:
-    """Milliseconds since the machine started, those of a suspension included where the platform
-    tells: by a clock that stops meanwhile, waking up would look like a jump of the wall clock."""
+    """Return the milliseconds since boot, including suspension where the platform supports that.
+    Otherwise, waking from suspension would look like a jump of the wall clock."""
     return time.clock_gettime_ns(_ELAPSED) // 1_000_000
 
 
@@ -51,7 +51,7 @@ class ManualClock:
         return self._monotonic_ms
 
     def advance(self, delta_ms: int) -> None:
-        """Time passes. Raises ValueError when it would go back: see `set_now`."""
+        """Advance both clocks. Raises ValueError for a negative delta; use `set_now` for that."""
         if delta_ms < 0:
             raise ValueError(
                 f"time cannot pass by {delta_ms} ms; set_now() corrects the wall clock"
@@ -60,5 +60,5 @@ class ManualClock:
         self._monotonic_ms += delta_ms
 
     def set_now(self, now_ms: int) -> None:
-        """The wall clock is corrected, in either direction; monotonic time does not notice."""
+        """Step the wall clock in either direction, without changing monotonic time."""
         self._now_ms = now_ms

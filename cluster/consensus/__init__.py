@@ -1,8 +1,19 @@
-"""Replicates an opaque log through pysyncobj's Raft and drives a machine with it.
+"""Raft consensus: replicates a log of opaque entries and applies them to a state machine.
 
-The only place that imports pysyncobj, and it knows nothing of jobs. Why the library is wrapped so
-tightly is told in docs/understand/decisions.md. A letter with a number (A9) names the
-library's defect that the code beside it closes, see guards.py.
+`Consensus` is one Raft node. It takes a `ConsensusConfig` and a `ReplicatedMachine`, and knows
+nothing about jobs. Inside it, `Core` holds the protocol logic without I/O, and a `Host` supplies
+sockets, disk and threads, so the same code runs in a deterministic simulation.
+
+The Raft implementation builds on pysyncobj, called "the engine" here. No other package imports it;
+docs/understand/decisions.md explains why it is wrapped so tightly. A code such as A9 in a comment
+refers to a pysyncobj defect that is listed in guards.py.
+
+Invariants:
+
+* A node sends a vote or an acknowledgement only after the state behind it is on disk.
+* An entry is committed only when it is on the disks of a majority of the voters.
+* Every proposal ends exactly once, as applied, refused or unknown.
+* A node stops if an invariant is violated or its disk fails. A full disk only pauses it.
 """
 
 from . import no_encryptor

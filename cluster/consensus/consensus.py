@@ -1,7 +1,7 @@
-"""The asyncio shell around one consensus node: files, sockets, timers, and the public interface.
+"""The `Consensus` class: one Raft node on asyncio, with its files, sockets and timers.
 
-Start order matters: whatever can refuse (port, folder, journal, snapshots) is checked before the
-first byte on disk changes.
+The order of start-up matters. Every check that can fail (port, folder, journal, snapshots) runs
+before anything on disk is changed.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ logger = logging.getLogger("quorate.consensus")
 
 
 class Consensus:
-    """One node. All methods belong to the loop that called `start()`."""
+    """One Raft node. Call all methods on the event loop that called `start()`."""
 
     def __init__(
         self,
@@ -68,13 +68,14 @@ class Consensus:
         on_role: RoleCallback,
         host: Host | None = None,
     ) -> None:
-        """`host` is what it runs on: sockets and threads unless a simulation says otherwise."""
+        """Create the node. `host` provides I/O; the default uses real sockets, files and
+        threads."""
         self._config = config
         self._host: Host = host or RealHost()
         self._machine = machine
         self._on_role = on_role
         self._counters = Counters()
-        self.cluster_id = ""  # in hex, known once started
+        self.cluster_id = ""  # Hexadecimal; set by `start()`.
         self._core: Core | None = None
         self._journal: Journal | None = None
         self._disk: HostDisk | None = None
@@ -93,7 +94,7 @@ class Consensus:
     # Life ----------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recovers, listens and dials; ConsensusStartError says in one line why it cannot."""
+        """Recover from disk, listen and connect to peers. Raises ConsensusStartError."""
         if self._loop is not None:
             raise ConsensusError("a consensus node starts once")
         config = self._config
@@ -130,7 +131,7 @@ class Consensus:
         store = SnapshotStore(storage, folder.snapshots, cluster_id)
 
         def read() -> tuple[Recovered, SnapshotFile | None]:
-            # The machine is not loaded yet, but a large snapshot tells of a long journal.
+            # The state is not loaded yet, but a large snapshot implies a long journal.
             is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
             spill = self._spiller.spill_recovered if is_long else None
             found = read_journal(storage, folder.journal, cluster_id, guards, spill)
@@ -159,7 +160,7 @@ class Consensus:
         await self._host.offload(lambda: folder.sign(identity, files, journal.opening()))
         self._disk = self._host.open_disk(files, self._on_durable, self._fail)
         journal.attach(self._disk)
-        journal.read_ahead = ReadAhead(self._read_aside)
+        journal.read_ahead = ReadAhead(self._read_in_thread)
         if guards.on("b3_align"):
             align(journal, snapshot)
         keep = journal.trailing_index(applied, config.trailing_entries, config.trailing_bytes)
@@ -171,7 +172,7 @@ class Consensus:
             network=self._mesh,
             counters=self._counters,
             wake=self.wake,
-            on_role=self._tell_role,
+            on_role=self._notify_role,
             applied=applied,
             members=members,
             later=in_a_moment,
@@ -190,7 +191,7 @@ class Consensus:
             self._snapshotter.remember(snapshot)
 
     async def stop(self) -> None:
-        """Ends every proposal, flushes the journal and closes everything; may be called twice."""
+        """Fail pending proposals, flush the journal and close everything. This is idempotent."""
         core, self._stopped = self._running, True
         if core is None:
             if self._folder is not None:
@@ -259,8 +260,8 @@ class Consensus:
 
     @property
     def is_leader_ready(self) -> bool:
-        """This node leads and takes proposals: it has applied an entry of its own term, so its
-        state is up to date, and the cluster's life has its name."""
+        """True if this node is the leader and accepts proposals: it has applied an entry of its own
+        term, so its state is current, and the cluster's incarnation id is committed."""
         core = self._running
         return core is not None and core.is_leader_ready() and not core.membership.is_naming
 
@@ -283,11 +284,11 @@ class Consensus:
         ]
 
     def members(self) -> MemberList:
-        """The configuration in effect on this node; it may be behind, or not committed yet."""
+        """Return the membership in effect on this node, which may be stale or uncommitted."""
         return self._core.roster.current if self._core is not None else NOBODY
 
     def status(self) -> dict[str, object]:
-        """Plain values for /v1/cluster and metrics."""
+        """Return the node's status as plain values, for /v1/cluster and metrics."""
         if self._core is None or self._disk is None:
             return {}
         newest = self._snapshotter.newest if self._snapshotter is not None else None
@@ -303,10 +304,12 @@ class Consensus:
     # Work ----------------------------------------------------------------------------------
 
     def propose(self, entry: bytes, callback: ProposalCallback) -> None:
-        """Adds an entry to the log if this node leads; `callback(outcome, result)` comes later.
+        """Append an entry to the log if this node is the leader.
 
-        Called once, from the loop; inside of this call only if that ends the node. `result` is what
-        the machine returned (or the exception it raised against its contract), or why not, as text.
+        `callback(outcome, result)` is called once, later, on the event loop. It runs inside this
+        call only if the call causes a fatal error. If the entry was applied, `result` is the state
+        machine's return value (or the exception that it wrongly raised). Otherwise it is the
+        reason, as text.
         """
         if self._core is None or self._loop is None:
             raise ConsensusError("propose() before start()")
@@ -315,10 +318,10 @@ class Consensus:
             self._loop.call_soon(self._core.proposals.call_back)
 
     async def read_index(self, timeout_ms: int) -> int:
-        """An index that is applied here and covers all that was acknowledged before this call.
+        """Wait until this node has applied every write acknowledged before the call, and return
+        that index (Raft's ReadIndex).
 
-        Works on every member. Raises ReadError, with what was missing, at the latest after
-        `timeout_ms`.
+        This works on every member. Raises ReadError within `timeout_ms`.
         """
         core = self._running
         if core is None or core.halted:
@@ -327,7 +330,7 @@ class Consensus:
 
         def ended(answer: int | ReadError) -> None:
             if future.done():
-                return  # whoever asked has gone
+                return  # The caller was cancelled.
             if isinstance(answer, ReadError):
                 future.set_exception(answer)
             else:
@@ -337,10 +340,10 @@ class Consensus:
         return await future
 
     async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
-        """Hands leadership to `target` (or the follower that is furthest); returns the new leader.
+        """Transfer leadership to `target`, or to the most up-to-date follower, and return its id.
 
-        Raises TransferError when this node does not lead, the target cannot take over in time, or
-        nobody is connected; then this node goes on leading and taking proposals.
+        Raises TransferError if this node is not the leader, no follower is connected, or the target
+        does not take over in time. A leader then keeps leading and accepting proposals.
         """
         core = self._running
         if core is None:
@@ -350,10 +353,10 @@ class Consensus:
     async def add_member(
         self, node_id: str, timeout_ms: int, standing: Standing = "joining"
     ) -> MemberList:
-        """Lets a node in; as `joining` it gets its vote by itself once it has caught up.
+        """Add a node and wait until the change is committed. Only the leader can do this.
 
-        Returns when the change is committed. MembershipError says why nothing changed, or with
-        the code "unknown" that nobody can tell. Only the leader can do it.
+        A `joining` member becomes a voter automatically once it has caught up. On MembershipError
+        nothing has changed, unless its code is "unknown".
         """
         split_address(node_id)
         core = self._leading()
@@ -361,9 +364,10 @@ class Consensus:
         return await change_members(core, self.wake, add, timeout_ms)
 
     async def remove_member(self, node_id: str, timeout_ms: int) -> MemberList:
-        """Takes a node out, for good: its data folder is never let in again.
+        """Remove a node permanently; its data folder can never rejoin.
 
-        As `add_member`; the leader cannot remove itself (code "is_leader"): transfer first.
+        Errors are as for `add_member`. The leader cannot remove itself (code "is_leader"), so
+        transfer leadership first.
         """
         core = self._leading()
         remove = functools.partial(core.membership.remove, node_id)
@@ -385,17 +389,18 @@ class Consensus:
 
     @property
     def newest_snapshot(self) -> SnapshotFile | None:
-        """The file loses its name when two newer ones are written."""
+        """The latest snapshot. Its file is removed or moved once two newer snapshots exist."""
         return self._snapshotter.newest if self._snapshotter is not None else None
 
     def _note_members(self, roster: Roster) -> None:
-        """The list given at the start is only for the first one; say so when it differs."""
+        """Warn if the configured peers differ from the stored membership, which takes
+        precedence."""
         config = self._config
         known, given = set(roster.links), set(config.peers)
         if known and given != known and not config.join:
             logger.warning(
-                "the members are %s, as this node's data folder says; the peers given at the start "
-                "count only at the first one",
+                "the members are %s, as recorded in this node's data folder; the peers "
+                "setting differs, and is used only at the first start",
                 ", ".join(roster.current.ids),
             )
 
@@ -406,14 +411,15 @@ class Consensus:
         return None if self._stopped else self._core
 
     def wake(self) -> None:
-        """Runs in the next turn of the loop; what arrives until then waits for that."""
+        """Schedule one run of the core for the next iteration of the event loop."""
         if not self._is_scheduled and self._loop is not None:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
     def _arrived(self) -> None:
         core = None if self._is_scheduled or self._stopped else self._core
-        if core is not None and not core.is_moved_on():  # else what came is looked at soon anyway
+        # Otherwise a run is already scheduled, or the fast path handled the message.
+        if core is not None and not core.is_moved_on():
             self._run()
 
     def _run(self) -> None:
@@ -439,7 +445,7 @@ class Consensus:
         if self._core is not None and not self._stopped:
             self._core.on_durable(batch)
 
-    def _read_aside(self, job: Callable[[], None], done: Callable[[], None]) -> None:
+    def _read_in_thread(self, job: Callable[[], None], done: Callable[[], None]) -> None:
         async def work() -> None:
             try:
                 await self._host.offload(job)
@@ -452,7 +458,7 @@ class Consensus:
         self._keep(asyncio.ensure_future(work()))
 
     def fail_soon(self, reason: str) -> None:
-        """For any thread: the machine cannot go on, so this node stops."""
+        """Stop this node with a fatal error. Any thread may call this."""
         if self._loop is not None and not self._stopped:
             self._loop.call_soon_threadsafe(self._fail, reason)
 
@@ -460,7 +466,7 @@ class Consensus:
         if self._core is not None:
             self._core.fail(reason)
 
-    def _tell_role(self, role: Role, term: int, leader: str | None) -> None:
+    def _notify_role(self, role: Role, term: int, leader: str | None) -> None:
         asyncio.get_running_loop().call_soon(self._on_role, role, term, leader)
 
     def _verify(self, job: Callable[[], Arrived], done: Callable[[Arrived], None]) -> None:

@@ -1,8 +1,9 @@
-"""One consensus node without I/O of its own: everything that happens in one `run()`.
+"""The protocol logic of one Raft node, without I/O.
 
-The network, the disk, the clock and the scheduling are given, so the same code runs on asyncio and
-in a deterministic simulation. Order in `run()`: deliver what arrived, take proposals, start the
-disk, send, let the engine commit and apply, tell. Nothing leaves it but through `on_fatal`.
+The network, disk, clock and scheduling are injected, so the same code runs on asyncio and in a
+deterministic simulation. Each call of `Core.run()` (a "run") handles received messages, appends
+proposals, sends entries, starts the disk write, commits, applies and then calls callbacks. Errors
+never propagate from a run; they go to `on_fatal`.
 """
 
 from __future__ import annotations
@@ -65,8 +66,11 @@ MOVES_LOG = (Append, AppendReply)
 
 
 class Core:
-    """Wires the parts of one node. `wake` schedules `run()` soon and only once; `later` is
-    `in_a_moment`, or at once."""
+    """Connects the components of one Raft node and drives them.
+
+    `wake()` schedules a single `run()`. `later(work)` delays commit announcements; it is
+    `in_a_moment` on asyncio, and runs the work immediately by default.
+    """
 
     def __init__(
         self,
@@ -82,7 +86,8 @@ class Core:
         members: MemberList | None = None,
         later: Callable[[Work], object] = lambda work: work(),
     ) -> None:
-        """`members` is the configuration as of `applied`; by default the one of the first start."""
+        """Build the components. `members` is the membership as of index `applied`, and defaults to
+        the initial membership."""
         self.config = config
         self.journal = journal
         self.network = network
@@ -94,11 +99,13 @@ class Core:
         self.on_parted: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
-        self._told: Standing | None = None
+        self._reported_standing: Standing | None = None
         self._last_run = now()
-        self._will_tick = False  # later in this run
-        self._is_quiet = False  # nothing is under way but entries on their way to a majority
-        self._deferred_until = 0.0  # when a follower applies what it has deferred; 0: nothing is
+        self._will_tick = False  # True while the current run has yet to tick the engine.
+        # True if only plain replication is in progress, which allows the fast path.
+        self._is_quiet = False
+        # When a follower must apply its deferred entries; 0 if there are none.
+        self._deferred_until = 0.0
         members = members or first_members((config.node_id, *config.peers))
         self.roster = Roster(config.node_id, members, applied)
         journal.watch(self.roster)
@@ -122,7 +129,10 @@ class Core:
         self.replicator = Replicator(shared, self.space)
         self.space.acked = self.doubts.acked = self.replicator.acked
         self.announcer = Announcer(
-            shared, self.proposals, self.replicator, lambda work: later(partial(self._do, work))
+            shared,
+            self.proposals,
+            self.replicator,
+            lambda work: later(partial(self._run_guarded, work)),
         )
         self.disk_watch = DiskWatch(shared, self.replicator)
         self.reads = Reads(shared, self.replicator)
@@ -144,23 +154,25 @@ class Core:
         self.roster.on_change = self._members_changed
         self._members_changed()
         if self.roster.is_alone:
-            self.engine.deadline = 0.0  # nobody to wait for
+            self.engine.deadline = 0.0  # A sole voter campaigns immediately.
 
     # The one loop --------------------------------------------------------------------------
 
     def run(self) -> None:
-        self._do(self._run)
+        self._run_guarded(self._run)
 
     def note(self, event: Received) -> bool:
-        """Takes a message from which nothing follows at once, and spares a run; else False."""
+        """Handle an acknowledgement that needs no run. Return False for any other message."""
         message = event.message
         if type(message) is not AppendReply or self.halted:
             return False
         return self.replicator.has_noted(event.peer, event.epoch, message)
 
     def is_moved_on(self) -> bool:
-        """What came may only move the log on, as most messages do: then it is done here, without
-        what a whole run looks at besides. Else False, and the node has to run."""
+        """Try the fast path, which handles a single append or append reply without a full run.
+
+        Return True if the message was handled, and False if the caller must call `run()`.
+        """
         inbox = self.network.inbox
         if not self._is_quiet or len(inbox) != 1:
             return False
@@ -168,19 +180,19 @@ class Core:
         if type(event) is not Received or type(event.message) not in MOVES_LOG:
             return False
         inbox.clear()
-        self._do(self._move_on, event)
+        self._run_guarded(self._run_fast_path, event)
         return True
 
-    def _move_on(self, event: Received) -> None:
+    def _run_fast_path(self, event: Received) -> None:
         self._note_stall()
         self.events.on_message(event)
         engine = self.engine
-        if not self._is_quiet or engine.standing() != self._told:
+        if not self._is_quiet or engine.standing() != self._reported_standing:
             self._run()
             return
         self.counters.runs += 1
         if engine.is_leader:
-            self.replicator.send(heartbeat=False)  # there may be room for more on its way
+            self.replicator.send(heartbeat=False)  # The reply may have opened the send window.
             self.replicator.commit()
             self.applier.apply(engine.commit_index)
             self.proposals.call_back()
@@ -212,7 +224,7 @@ class Core:
         self._deferred_until = deadline or self._last_run + uniform(*DEFERRED_S)
         return True
 
-    def _do(self, work: Callable[..., None], *arguments: object) -> None:
+    def _run_guarded(self, work: Callable[..., None], *arguments: object) -> None:
         if self.halted:
             return
         try:
@@ -229,13 +241,14 @@ class Core:
         self._deferred_until = 0.0
         self.space.look()
         self.counters.runs += 1
-        self.membership.consider()  # before acks are counted, as they are by the voters of now
+        # This comes before counting acknowledgements, which uses the current voters.
+        self.membership.consider()
         inbox = self.network.inbox
         while inbox:
             self.events.handle(inbox.popleft())
         engine, journal = self.engine, self.journal
         self._will_tick = True
-        self._take_in()
+        self._append_and_send()
         self._will_tick = False
         engine.tick()
         journal.kick()
@@ -261,13 +274,14 @@ class Core:
         self._is_quiet = False
         self._wake()
 
-    def _take_in(self) -> None:
+    def _append_and_send(self) -> None:
         self.take_proposals()
-        self.replicator.send(heartbeat=False)  # first: the followers' disks are on the longer path
+        # Send first: the path through the followers' disks is longer.
+        self.replicator.send(heartbeat=False)
         self.journal.kick()
 
     def on_durable(self, batch: Batch) -> None:
-        """The disk finished a batch: release what waited for it."""
+        """Record that a batch is on disk, and send the messages that waited for it."""
         if self.halted:
             return
         self.journal.on_durable(batch)
@@ -277,21 +291,21 @@ class Core:
             self.run_soon()
 
     def _waited_for_disk(self) -> bool:
-        """Whether anything can go on in a leader now that its disk has written. Mostly the disks of
-        the others are what an entry still waits for."""
+        """Return whether the leader's finished disk write allows progress. Usually it does not,
+        because the entry still waits for the followers' disks."""
         engine = self.engine
         is_behind = engine.applied_index < max(engine.commit_index, engine.noop_index())
         return self.roster.is_alone or is_behind or self.replicator.is_commit_due()
 
     def fail(self, reason: str) -> None:
-        """Stops for good; nothing more leaves this node."""
+        """Halt permanently and report the fatal error. The node sends nothing afterwards."""
         if not self.halted:
             self.halted = True
             self.config.on_fatal(reason)
             self.end_all(reason)
 
     def end_all(self, reason: str) -> None:
-        """Nobody who waits is left without an answer."""
+        """Fail all pending proposals and reads, and call their callbacks."""
         self.applier.close()
         self.proposals.leadership_lost(reason)
         self.proposals.call_back()
@@ -304,10 +318,11 @@ class Core:
             refusal = "not the leader"
         else:
             refusal = self.space.refusal()
-        is_first = len(self.proposals) == 0  # else it waits for others, to share an entry's way
+        # Later proposals are queued, so that they share a disk write and a message.
+        is_first = len(self.proposals) == 0
         self.proposals.submit(entry, callback, refusal)
         if is_first and refusal is None:
-            self._do(self._take_in)
+            self._run_guarded(self._append_and_send)
         if not is_first or self.proposals.needs_run:
             self.run_soon()
 
@@ -324,21 +339,23 @@ class Core:
         return engine.is_leader and engine.applied_index >= engine.noop_index()
 
     def known_commit_index(self) -> int:
-        """What a node that lacks a snapshot has yet to reach counts too. Entries that a follower
-        defers do not count yet, so that a busy follower does not appear to lag."""
+        """Return the highest index known to be committed, including entries that this node lacks.
+        Entries that a follower defers do not count yet, so that a busy follower does not appear to
+        lag."""
         if self._deferred_until:
             return self.engine.applied_index
         return max(self.engine.commit_index, self.acceptor.leader_commit)
 
     def appliable(self) -> int:
-        """A lone node commits only what its own disk holds (A9)."""
+        """Return the last index that may be applied. A sole voter waits for its own disk (A9)."""
         commit = self.engine.commit_index
         if self.roster.is_alone and self.guards.on("a9_own_disk"):
             return min(commit, self.journal.durable_index)
         return commit
 
     def _may_change(self) -> bool:
-        """A change of members needs an entry of the own term to be committed first, and space."""
+        """Return whether membership may change, which needs disk space and a committed entry of the
+        leader's term."""
         if self.space.is_out:
             return False
         if not self.guards.on("a7_own_term"):
@@ -346,7 +363,7 @@ class Core:
         return self.intake_open and self.is_leader_ready()
 
     def _members_changed(self) -> None:
-        """The log brought another configuration, or took one back."""
+        """Update all components after a configuration was appended, applied or truncated."""
         self._is_quiet = False
         self.engine.set_members(self.roster.voters, self.roster.learners)
         if self.engine.is_leader:
@@ -356,7 +373,8 @@ class Core:
         self.network.set_peers(self.roster.links if knows_any else self.config.peers)
 
     def vet(self, node_id: str, folder: str, life: str | None = None) -> str:
-        """Why the network must not talk with a node, or "" (A7, wiped disks, other lives)."""
+        """Return the reason to reject a peer, such as a wiped disk or another incarnation, or ""
+        (A7)."""
         if not self.guards.on("a7_folder"):
             return ""
         return self.roster.refusal(self.engine.applied_index, node_id, folder, life)
@@ -368,14 +386,14 @@ class Core:
         if idle * 1000 > self.counters.stall_max_ms:
             self.counters.stall_max_ms = round(idle * 1000, 1)
         if idle > self.config.election_min_ms / 2000:
-            self.disk_watch.moved_at = at  # its report may be among what was not looked at
+            self.disk_watch.moved_at = at  # The disk's report may be waiting on the stalled loop.
             self.election.slept()
 
     def _report_role(self) -> None:
         engine = self.engine
         standing = engine.standing()
-        if standing != self._told:
-            self._told = standing
+        if standing != self._reported_standing:
+            self._reported_standing = standing
             self._on_role(engine.role(), engine.term, engine.leader())
 
     # Hooks of the engine -------------------------------------------------------------------

@@ -1,6 +1,6 @@
-"""Plain numbers about one consensus node, cheap enough to bump on the hot path.
+"""Counters and latency samples of one Raft node, cheap enough to update on the hot path.
 
-Exports nothing by itself: `status()` reads them and the metrics layer names them.
+`Consensus.status()` reads them, and the metrics layer exports them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ SAMPLES = 1024
 
 
 class Latencies:
-    """The last 1,024 durations in seconds; percentiles are computed only when somebody asks."""
+    """A ring buffer of the last 1,024 durations, in seconds. Percentiles are computed on demand."""
 
     def __init__(self) -> None:
         self._ring = [0.0] * SAMPLES
@@ -23,7 +23,7 @@ class Latencies:
         self.count += 1
 
     def percentile_ms(self, percent: float) -> float:
-        """0.0 while there are no samples."""
+        """Return a percentile in milliseconds, or 0.0 if there are no samples."""
         kept = sorted(self._ring[: min(self.count, SAMPLES)])
         if not kept:
             return 0.0
@@ -32,7 +32,7 @@ class Latencies:
 
 @dataclass
 class Counters:
-    """One instance per node, shared by its parts."""
+    """The statistics of one node, shared by all its components."""
 
     elections_started: int = 0
     prevotes_started: int = 0

@@ -1,8 +1,8 @@
-"""pysyncobj with its doors replaced: messages, log, apply and timers go through our own parts.
+"""A subclass of pysyncobj's `SyncObj` that routes messages, log, apply and timers to our code.
 
-The engine still owns roles and votes, and the appends that cut a follower's log. Overrides are
-possible because `self.__x()` inside SyncObj is `self._SyncObj__x()`; `library` makes sure that
-these names exist. This file decides nothing: every override forwards to `Hooks`.
+The library still handles roles, votes and the appends that truncate a follower's log. Its private
+methods can be overridden because `self.__x()` inside `SyncObj` means `self._SyncObj__x()`;
+`library.py` checks that the library's source is unchanged. The overrides forward to `Hooks`.
 """
 
 from __future__ import annotations
@@ -23,33 +23,34 @@ from .members.roster import Roster
 
 _ROLES = {0: Role.FOLLOWER, 1: Role.CANDIDATE, 2: Role.LEADER}
 NEVER_S = 10**9
-# Asked many times for each entry: each is a slot with a second name, which no Python has to find.
+# These private fields are read many times per entry. Each is a slot with a public alias, which
+# avoids the cost of a property.
 FIELDS = {
     "term": "_SyncObj__raftCurrentTerm",
     "commit_index": "_SyncObj__raftCommitIndex",
     "applied_index": "_SyncObj__raftLastApplied",
     "deadline": "_SyncObj__raftElectionDeadline",
 }
-Standing = tuple[int, int, Node | None]  # role, term and leader, as the library has them
+Standing = tuple[int, int, Node | None]  # The library's role, term and leader.
 SEND_BYTES = (
     20 << 20
 )  # above entry_bytes_max, so the library's own splitting is never reached (B12)
 
 
 class Member(int, Node):  # type: ignore[misc]
-    """A member known by its stable id. It is the number that the id's bytes make, so it hashes
-    alike in every process, for replayable simulation, and look-ups by it run no Python."""
+    """A cluster member as the library sees it. It is also the integer made from its id's bytes, so
+    its hash is the same in every process (for replayable simulations) and is computed in C."""
 
     def __new__(cls, id: str) -> Self:
         return super().__new__(cls, int.from_bytes(id.encode()))
 
     def __init__(self, id: str) -> None:
         Node.__init__(self, id)
-        self.name = id  # as `id`, which is a property
+        self.name = id  # Equal to the property `id`, but faster to read.
 
 
 class MembersById(dict[str, Member]):
-    """Made when they are first asked for."""
+    """Maps node ids to `Member` objects, creating each on first use."""
 
     def __missing__(self, peer: str) -> Member:
         self[peer] = member = Member(peer)
@@ -57,7 +58,7 @@ class MembersById(dict[str, Member]):
 
 
 class Hooks(Protocol):
-    """What the engine calls back into; nothing here may raise anything but FatalError."""
+    """The callbacks that the engine makes into `Core`. They may raise only FatalError."""
 
     def engine_sends(self, peer: str, message: dict[str, Any]) -> None: ...
     def role_changes(self, old: Role, new: Role) -> None: ...
@@ -67,7 +68,7 @@ class Hooks(Protocol):
 
 
 class EngineTransport(Transport):  # type: ignore[misc]
-    """The library's side of the seam: sends become hook calls, events become its callbacks."""
+    """A pysyncobj transport that passes outgoing messages to `Hooks` instead of a socket."""
 
     def __init__(self, hooks: Hooks) -> None:
         super().__init__(None, None, [])
@@ -104,16 +105,17 @@ def engine_settings(config: ConsensusConfig, journal: Journal, guards: Guards) -
 
 
 class Engine(SyncObj):  # type: ignore[misc]
-    """Typed access to the engine's private state plus the overrides.
+    """pysyncobj's Raft node, with typed access to its private state and with our overrides.
 
-    Has no properties: SyncObj.__init__ evaluates every one of them before the state exists.
+    It must not define properties, because `SyncObj.__init__` evaluates them all before the state
+    exists.
     """
 
     __slots__ = tuple(FIELDS.values())
     term: int
     commit_index: int
     applied_index: int
-    deadline: float  # when a follower campaigns
+    deadline: float  # The election deadline.
 
     def __init__(
         self,
@@ -129,7 +131,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._config = config
         self._journal = journal
         self._nodes = MembersById()
-        self._seam = EngineTransport(hooks)
+        self._engine_transport = EngineTransport(hooks)
         self.term = self.commit_index = self.applied_index = 0
         self.deadline = 0.0
         self.is_leader = False
@@ -138,7 +140,7 @@ class Engine(SyncObj):  # type: ignore[misc]
             [self._nodes[peer] for peer in roster.voters],
             conf=engine_settings(config, journal, guards),
             nodeClass=Member,
-            transport=self._seam,
+            transport=self._engine_transport,
         )
         self._SyncObj__needLoadDumpFile = False
         self._SyncObj__raftLastApplied = applied
@@ -148,7 +150,7 @@ class Engine(SyncObj):  # type: ignore[misc]
     # Typed state ---------------------------------------------------------------------------
 
     def standing(self) -> Standing:
-        """To be compared only: whether anything of it has changed."""
+        """Return an opaque (role, term, leader) tuple, for detecting changes."""
         return self._SyncObj__raftState, self._SyncObj__raftCurrentTerm, self._SyncObj__raftLeader
 
     def role(self) -> Role:
@@ -166,19 +168,20 @@ class Engine(SyncObj):  # type: ignore[misc]
         return int(self._SyncObj__noopIDx or 0)
 
     def heard_from(self, peer: str) -> float:
-        """When the leader last had an answer from a peer, on the engine's clock."""
+        """Return when the leader last got a response from `peer`, on the engine's clock."""
         return float(self._SyncObj__lastResponseTime.get(self._nodes[peer], 0.0))
 
     def note_answer(self, peer: str) -> None:
         self._SyncObj__lastResponseTime[self._nodes[peer]] = now()
 
     def heartbeat_due_at(self) -> float:
-        """When a leader speaks again, whether or not there is anything to say."""
+        """Return when the leader's next heartbeat is due."""
         return float(self._SyncObj__newAppendEntriesTime)
 
     def rearm(self) -> None:
-        """A full random election timeout from now. Whoever was told to lead, and could not, follows
-        on: else it would take no heartbeat for a reason to wait, until somebody else leads."""
+        """Reset the election deadline to a full random timeout. This also ends a failed leadership
+        transfer to this node; otherwise heartbeats would not reset the deadline until another node
+        leads."""
         self._SyncObj__transferInProgress = False
         config = self._config
         delay = uniform(config.election_min_ms, config.election_max_ms) / 1000
@@ -187,7 +190,8 @@ class Engine(SyncObj):  # type: ignore[misc]
     # Members -------------------------------------------------------------------------------
 
     def set_members(self, voters: tuple[str, ...], learners: tuple[str, ...]) -> None:
-        """Who counts and who only listens; the engine's own way of changing this is unsafe (A7)."""
+        """Set the voters and learners directly, as the library's membership change is unsafe
+        (A7)."""
         self._SyncObj__otherNodes = {self._nodes[peer] for peer in voters}
         self._SyncObj__readonlyNodes = {self._nodes[peer] for peer in learners}
         present = {self._nodes[peer] for peer in (*voters, *learners)}
@@ -208,8 +212,10 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
     def hear(self, peer: str, term: int, commit: int, entries: list[Entry]) -> bool:
-        """Spares the library an append that goes on where this log ends: the leader lives, and so
-        much is committed. False if it means more, as another one leads or a transfer is on."""
+        """Append entries at the end of the log and advance the commit index, bypassing the library.
+
+        Return False without changes if the leader or term is new, or a transfer is in progress.
+        """
         known = self._SyncObj__raftLeader == self._nodes[peer] and self._SyncObj__raftState == 0
         if not known or term != self.term or self._SyncObj__transferInProgress:
             return False
@@ -221,26 +227,26 @@ class Engine(SyncObj):  # type: ignore[misc]
         return True
 
     def peer_connected(self, peer: str) -> None:
-        self._seam._onNodeConnected(self._nodes[peer])
+        self._engine_transport._onNodeConnected(self._nodes[peer])
 
     def peer_disconnected(self, peer: str) -> None:
-        self._seam._onNodeDisconnected(self._nodes[peer])
+        self._engine_transport._onNodeDisconnected(self._nodes[peer])
 
     def adopt_term(self, term: int) -> None:
-        """Somebody is ahead: follow, and give the new term a full timeout to show its leader."""
+        """Become a follower in a higher term, and wait a full election timeout for its leader."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(0)
         self.forget_leader()
         self.rearm()
 
     def commit(self, index: int) -> None:
-        """As the leader says, or has counted. The library would take it for one whose disk always
-        holds everything; so it hears of no acknowledgement, and counts nothing but a lone node."""
+        """Set the commit index. The library assumes that the leader's disk holds the whole log, so
+        it is given no acknowledgements and commits by itself only on a sole voter."""
         self._SyncObj__raftCommitIndex = index
         self._journal.setRaftCommitIndex(index)
 
     def step_down(self) -> None:
-        """Leads no more, in the same term; the others elect after their timeouts."""
+        """Become a follower in the same term. The others elect a leader after their timeouts."""
         self._SyncObj__setState(0)
         self.forget_leader()
 
@@ -251,7 +257,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return index
 
     def tick(self) -> None:
-        """The library's turn. Mostly it would find nothing to elect or send, and only apply."""
+        """Tick the library if an election or heartbeat is due; otherwise only apply entries."""
         self._hooks.before_tick()
         if self._is_turn_due():
             self.doTick(0.0)
@@ -273,7 +279,8 @@ class Engine(SyncObj):  # type: ignore[misc]
         if old == new:
             return
         if old == 2 and self._rearms:
-            self.rearm()  # a deposed leader's deadline is long past: no campaign on the next tick
+            # A deposed leader's deadline has long passed, so it would campaign at once.
+            self.rearm()
         self._hooks.role_changes(_ROLES[old], _ROLES[new])
 
     def _SyncObj__sendAppendEntries(self) -> None:
@@ -285,13 +292,14 @@ class Engine(SyncObj):  # type: ignore[misc]
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Proposals enter the log before a tick, so that they are on their way during it."""
+        """Do nothing. `Core` appends proposals before the tick, so that they are sent earlier."""
 
     def _SyncObj__sendNextNodeIdx(self, *arguments: object, **named: object) -> None:
-        """The answer to an append is ours: it waits for the disk and carries term and sequence."""
+        """Do nothing. `Acceptor` replies to appends after the disk write, with term and
+        sequence."""
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Compaction is a step of the snapshot code."""
+        """Do nothing. `Snapshotter` compacts the log."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         raise FatalError("the engine tried to load a snapshot by itself")
@@ -300,7 +308,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         raise FatalError("the engine tried to apply a command by itself")
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:
-        """A7: members change through entries of our own; nothing from the log is ever unpickled."""
+        """Do nothing. Membership uses our own entries, and the log is never unpickled (A7)."""
 
     def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> None:
         raise FatalError("commands enter through the proposals only")

@@ -1,4 +1,4 @@
-"""What the network brings: dropped and counted, or handed to the part that it is for."""
+"""Routes network events to the Raft components, and drops and counts invalid messages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .snapshots.install import Installer
 
 
 class Events(Side):
-    """`fail` ends the node for a reason that another one has told it."""
+    """Dispatches network events. `fail(reason)` stops the node if a peer rejects it permanently."""
 
     def __init__(
         self,

@@ -1,11 +1,11 @@
-"""The rules that make the pinned engine safe, as small functions that decide and never act.
+"""The list of safety guards around pysyncobj, and the pure functions that decide some of them.
 
-Each closes a verified defect of pysyncobj 0.3.17, and has a name by which tests can switch it off,
-to prove that the tests would notice. No setting reaches these names: only a test or a simulation
-that builds its own ConsensusConfig does.
+Most guards fix a verified defect of pysyncobj 0.3.17. Each has a name by which a test can disable
+it, to prove that the tests detect the defect. No setting exposes these names; only a test or
+simulation that builds its own `ConsensusConfig` can use them.
 
-The comments number the defects, and say what each leads to without its guards. Defects that need
-no guard have none, as the code that had them is not used.
+The comments in `GUARDS` number the defects and say what each causes without its guard. A defect
+marked "Closed" needs no guard, because the faulty code is not used.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ if TYPE_CHECKING:
 
 GUARDS = {
     # Safety
-    # A1: a chunk of a snapshot commits entries that were never compared.
+    #
+    # A1: a snapshot chunk commits entries that were never compared with the leader's.
     "a1_chunk_commit": "a snapshot chunk never moves the commit index",
-    # A2: every append cuts the follower's log: committed entries are lost with the leader.
+    # A2: every append truncates the follower's log, so committed entries are lost with the leader.
     "a2_keep_matching": "an append cuts the log only at a conflict, never below the commit index",
-    # A3: an acknowledgement makes the leader send again what was sent.
+    # A3: an acknowledgement makes the leader resend entries that are already in flight.
     "a3_no_rewind": "an ack never moves nextIndex back; a stale reset is ignored",
     # A4: a late acknowledgement counts for another entry at the same index.
     "a4_ack_term": "an ack of another term is dropped",
@@ -36,10 +37,10 @@ GUARDS = {
     "a5_verify_first": "a received snapshot is read back before it gets its name",
     "a5_keep_suffix": "an install keeps a log that already holds the snapshot's last entry",
     "a5_ack_index": "an install acknowledges the snapshot's index, not the log's end",
-    # A6: votes are counted per message, and strangers' too: two leaders.
+    # A6: votes are counted per message, even from non-members, which can elect two leaders.
     "a6_vote_once": "a voter counts once per term",
     "a6_members_only": "only the votes of voting members count",
-    # A7: several changes of members at once: two groups both acknowledge.
+    # A7: concurrent membership changes let two disjoint majorities acknowledge writes.
     "a7_one_change": "no change of members before the last one is committed",
     "a7_own_term": "no change of members before an entry of the leader's term is committed",
     "a7_catch_up": "a new member votes only when it has caught up",
@@ -48,11 +49,11 @@ GUARDS = {
     # only up to what is durable here.
     # A9: the leader counts itself before its disk has the entry.
     "a9_own_disk": "the leader counts only with what its own disk holds, as all others do",
-    # What a majority holds is counted here, as the library leaves out the disks (A9).
+    # Our code computes the commit index, because the library ignores disk writes (A9).
     "own_term_commit": "a leader commits nothing by counting but an entry of its own term",
-    # A10: reads are local: a leader that is cut off serves old state for 30 s.
+    # A10: reads are local, so a partitioned leader serves stale state for 30 s.
     "a10_read_index": "a linearizable read waits until a majority has confirmed the leader",
-    # A11: an exception applies entries again, on each node differently.
+    # A11: an exception makes entries be applied again, differently on each node.
     "a11_callbacks_outside": "callbacks of proposals are called between two steps of the engine",
     # Disk
     # B1: no fsync anywhere: a power loss takes everything.
@@ -68,7 +69,7 @@ GUARDS = {
     "b5_refuse_damage": "a node whose snapshots are damaged or missing does not start",
     # B6: an unreadable meta file means no vote: the node votes twice.
     "b6_hard_state": "term and vote are journaled, in one stream with the entries",
-    # B7: no checksums: records of an earlier life of the file come back.
+    # B7: without checksums, stale records from an earlier use of the file are read again.
     "b7_checksums": "a batch is read only if its checksum fits",
     # B8: a full disk kills the process.
     "b8_full_disk": "a node whose disk is full takes no entries and does not lead",
@@ -83,7 +84,7 @@ GUARDS = {
     # Availability
     # C1: one command that raises halts the cluster for ever.
     "c1_total_apply": "an entry that makes the machine raise does not stop the log",
-    # C2: a node that was cut off deposes a healthy leader.
+    # C2: a node that returns from a partition deposes a healthy leader.
     "c2_prevote": "no campaign before a majority would grant it",
     "c2_stickiness": "no vote against a leader that was heard lately",
     "c2_check_quorum": "a leader that hears no majority steps down",
@@ -101,7 +102,7 @@ GUARDS = {
     "c6_deadline": "a proposal that waits too long ends, as refused or as unknown",
     # C7: conflicts are solved one entry per round trip.
     "c7_whole_term": "a conflict is resolved term by term, not entry by entry",
-    # C8: the log of a leader that is cut off grows without bound.
+    # C8: the log of a partitioned leader grows without bound.
     "c8_bounds": "the uncommitted log of a leader is bounded",
     # C9: an acknowledgement of a removed node raises in the transport. Closed: unknown senders are
     # ignored.
@@ -122,19 +123,19 @@ GUARDS = {
     # sanity.py drops what contradicts itself.
     # What the library lacks
     "aba_durable": "a write of a removed entry does not make its successor durable",
-    "persist_then_speak": "votes and acks leave only when what they promise is on disk",
-    "outbox_epoch": "a held answer leaves only on the connection it was said on",
-    "old_connection": "what an earlier connection brought is dropped once a newer one is up",
+    "persist_then_speak": "votes and acks are sent only after the state behind them is on disk",
+    "outbox_epoch": "a held reply is sent only on the connection that it was queued for",
+    "old_connection": "messages from an old connection are dropped once a newer one is up",
     "ready_after_noop": "a leader is ready once an entry of its own term is applied",
     "apply_slice": "a long backlog is applied in slices, with heartbeats between them",
     "flow_window": "what is in flight to one follower is bounded",
-    "disk_stall": "a leader whose disk hangs makes way for a majority whose disks work",
+    "disk_stall": "a leader whose disk hangs steps down if a majority has working disks",
     "disconnect_hint": "a closed connection to the leader starts an election early",
 }
 
 
 class Guards:
-    """Which guards hold; all of them outside of tests."""
+    """The set of enabled guards. Outside of tests, all guards are enabled."""
 
     def __init__(self, disabled: Collection[str] = ()) -> None:
         unknown = set(disabled) - set(GUARDS)
@@ -150,7 +151,7 @@ ALL_ON = Guards()
 
 
 class LogView(Protocol):
-    """What the append rule needs to know of a log."""
+    """The read-only view of a log that `plan_append` needs."""
 
     @property
     def first_index(self) -> int: ...
@@ -163,9 +164,11 @@ class LogView(Protocol):
 
 
 class AppendPlan(msgspec.Struct, frozen=True):
-    """What to hand to the engine and what to answer.
+    """How a follower handles one append: the entries to pass to the engine, and the reply.
 
-    `matched` is the highest index known to equal the leader's; `reset_to` asks it to go back.
+    `matched` is the highest index known to match the leader's log. `reset_to` rejects the append
+    and asks the leader to resend from that index. `fatal` describes a conflict with a committed
+    entry.
     """
 
     prev_index: int
@@ -185,17 +188,18 @@ def plan_append(
     agreed: int = 0,
     whole_terms: bool = True,
 ) -> AppendPlan:
-    """A2, C7: skips the matching prefix, cuts only at a conflict, answers with a whole-term hint.
+    """Decide how a follower handles an append: skip matching entries, truncate only at a conflict,
+    and on a mismatch ask the leader to back up a whole term (A2, C7).
 
-    The hint stays above what is `agreed` with this leader: below it nothing can differ, and going
-    there would look as if an acknowledgement were taken back.
+    The hint stays above `agreed`, the index already matched with this leader. Nothing below it can
+    differ, and a lower hint would look like a withdrawn acknowledgement.
 
-    Follows etcd's `findConflict` and `maybeAppend`: a conflict at or below the commit index means
-    that committed entries differ, which nothing may repair silently.
+    This follows etcd's `findConflict` and `maybeAppend`. A conflict at or below the commit index
+    means that committed entries differ, which must never be repaired silently.
     """
     end = (log.last_index, log.last_term)
     prev = message.prev_index
-    if (prev, message.prev_term) == end:  # nothing is there that could differ
+    if (prev, message.prev_term) == end:  # The entries continue the log, so nothing can conflict.
         return AppendPlan(*end, entries, prev + len(entries))
     if prev > log.last_index:
         return AppendPlan(*end, [], reset_to=log.last_index + 1)
@@ -218,7 +222,8 @@ def plan_append(
 
 
 def first_of_term(log: LogView, index: int, commit: int) -> int:
-    """Where the conflicting term begins: one round trip per term, not per entry (Raft 5.3)."""
+    """Return the first index above `commit` of the term at `index`, so that a conflict costs one
+    round trip per term instead of one per entry (Raft 5.3)."""
     term = log.term_at(index)
     while index - 1 > commit and log.term_at(index - 1) == term:
         index -= 1
@@ -226,7 +231,7 @@ def first_of_term(log: LogView, index: int, commit: int) -> int:
 
 
 def entries_are_sound(message: Append, entries: list[Entry]) -> bool:
-    """Terms never decrease and never exceed the sender's; configurations can be read."""
+    """Check that terms never decrease or exceed the sender's, and that configurations decode."""
     last = message.prev_term
     for command, _, term in entries:
         if term < last or term > message.term:

@@ -1,7 +1,7 @@
-"""What one consensus node takes from its surroundings, so that they can be simulated.
+"""The I/O interfaces of a Raft node, which a simulation can replace.
 
-The real ones are sockets, a disk thread, threads for slow calls and a forked child. Clock and
-chance are replaced in `library`, because the engine reads them as module globals.
+`RealHost` provides sockets, a disk thread, threads for slow calls and a forked child. The clock and
+random numbers are replaced in `library.py`, because pysyncobj reads them as module globals.
 """
 
 from __future__ import annotations
@@ -24,23 +24,22 @@ OnDurable = Callable[[Batch, float, int, int], None]
 
 
 class HostNetwork(Network, Protocol):
-    """The network as the shell sees it: with a life, and with facts for the status page."""
+    """The network as `Consensus` uses it: `Network` plus start, stop and peer status."""
 
-    # Why a node is not to be talked with, or "": told its id, its data folder's, and the life of
-    # the cluster that the folder is of.
+    # Given a peer's id, data folder id and incarnation, returns the reason to reject it, or "".
     vet: Callable[[str, str, str | None], str]
-    # Takes a message for which the node need not run; False for any other.
+    # Handles a message that needs no run of the core; returns False for any other message.
     note: Callable[[Received], bool]
-    # Called when all that came at once is in the inbox, and nothing else is under way.
+    # Called once all messages from one socket read are in the inbox.
     arrived: Callable[[], None]
 
     def bind(self) -> None: ...
     def release(self) -> None: ...
     def identify(self, cluster_id: bytes, folder_id: str) -> None:
-        """Before `start()`: what this node says of itself."""
+        """Set the ids that this node presents to peers. Call this before `start()`."""
 
     async def introduce(self) -> bytes:
-        """The cluster's id, as a member tells it to a node that waits to be added."""
+        """Ask an existing member for the cluster id. A joining node calls this."""
 
     async def start(self) -> None: ...
     async def close(self) -> None: ...
@@ -54,14 +53,14 @@ class HostDisk(Disk, Protocol):
 
 
 class Aside(Protocol):
-    """Work on a frozen copy of the state, beside the running loop."""
+    """Runs work on a frozen copy of the state, such as a forked child, while the loop continues."""
 
     async def run(self, work: AsideWork) -> None: ...
     def kill(self) -> None: ...
 
 
 class Host(Protocol):
-    timer_s: float  # how often a node with work to do looks at its clock
+    timer_s: float  # The timer interval while the node has work in progress.
     storage: Storage
 
     def open_network(
@@ -77,7 +76,7 @@ class Host(Protocol):
     ) -> HostDisk: ...
 
     async def offload(self, job: Callable[[], T]) -> T:
-        """Runs a slow call where it does not hold up the loop."""
+        """Run a slow call without blocking the event loop."""
 
     def aside(self) -> Aside: ...
 

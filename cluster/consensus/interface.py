@@ -1,6 +1,6 @@
-"""What the rest of the node sees of consensus: the machine it drives, its settings, its outcomes.
+"""The public types of the consensus package: state machine protocols, configuration and errors.
 
-Knows nothing of jobs and nothing of pysyncobj, so both can change without this file moving.
+This module depends on neither jobs nor pysyncobj.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 MIB = 1 << 20
-# Each begins the text of a refusal for that reason.
+# Prefixes of the reason text of a refused proposal. Callers match on them.
 DISK_FULL = "disk full"
 BUSY = "too much is waiting"
 
@@ -25,7 +25,7 @@ class ReplicatedMachine(Protocol):
     """The deterministic state that every node keeps; entries reach it in log order."""
 
     def apply(self, entry: bytes, index: int) -> object:
-        """Total: never raises. The result goes to the proposer's callback."""
+        """Apply an entry. This must never raise. The result goes to the proposer's callback."""
 
     def snapshot(self) -> Iterator[bytes]:
         """Yields the encoded state in chunks of any size; runs in a forked child."""
@@ -39,22 +39,23 @@ class ReplicatedMachine(Protocol):
 
 @runtime_checkable
 class AppliesInSteps(Protocol):
-    """A machine that lets others run while it books an entry that takes long."""
+    """A state machine that can yield to the event loop while it applies a large entry."""
 
     def apply_in_steps(self, entry: bytes, index: int) -> Generator[None, None, object]:
-        """As `apply`. Where it yields the state is that of no index."""
+        """Apply an entry like `apply`. At each yield, the entry is only partly applied."""
 
 
-# Puts a loaded state in place of the old one, and returns what gets rid of that, off the loop.
+# Installs a loaded state, and returns a function that frees the old state in a thread.
 Adopt = Callable[[], Callable[[], None]]
 
 
 @runtime_checkable
 class LoadsAside(Protocol):
-    """A machine that can build a state beside the running one, so that installing stalls nobody."""
+    """A state machine that can load a snapshot in a thread, without blocking the event loop."""
 
     def load(self, chunks: Iterator[bytes]) -> Adopt:
-        """For any thread; ValueError on malformed content. The answer belongs to the loop."""
+        """Load a snapshot, in any thread, and return a function that installs it on the event loop.
+        Raises ValueError on malformed content."""
 
 
 @runtime_checkable
@@ -62,7 +63,7 @@ class SpillsToDisk(Protocol):
     """A machine that can keep a part of its state on disk."""
 
     def has_state_on_disk(self) -> bool:
-        """If so, the log should not hold the same bytes in memory."""
+        """Return whether state has spilled to disk, in which case old log entries spill too."""
 
 
 class Role(enum.Enum):
@@ -87,7 +88,7 @@ ReadCallback = Callable[["int | ReadError"], None]
 
 
 class ConsensusError(Exception):
-    """Base of everything this package raises on purpose."""
+    """The base class of this package's errors."""
 
 
 class ConsensusStartError(ConsensusError):
@@ -95,11 +96,11 @@ class ConsensusStartError(ConsensusError):
 
 
 class TransferError(ConsensusError):
-    """Leadership stayed where it was; the message says why."""
+    """A leadership transfer failed; the message says why."""
 
 
 class ReadFailure(enum.Enum):
-    """Why there is no point to read at; nothing has changed, so asking again is always safe."""
+    """The reason that a linearizable read failed. Retrying is always safe."""
 
     NO_LEADER = "no leader was known in time"
     NO_QUORUM = "no majority confirmed the leader in time"
@@ -122,7 +123,7 @@ class SnapshotError(ConsensusError):
 
 
 class MembershipError(ConsensusError):
-    """The members stay as they were, unless `code` is "unknown"; the message says why.
+    """A membership change failed. The membership is unchanged, unless `code` is "unknown".
 
     `code` is one of not_leader, is_leader, change_pending, already_member, not_a_member,
     last_voter, too_many, no_majority, refused, unknown.
@@ -131,15 +132,15 @@ class MembershipError(ConsensusError):
     def __init__(self, code: str, message: str, *, is_brief: bool = False) -> None:
         super().__init__(message)
         self.code = code
-        self.is_brief = is_brief  # gone within moments: worth another try
+        self.is_brief = is_brief  # The condition is transient, so a retry is worthwhile.
 
 
 class FatalError(ConsensusError):
-    """An invariant or the disk broke: going on could lose acknowledged work."""
+    """An invariant was violated or the disk failed, so continuing could lose acknowledged work."""
 
 
 class PartedError(FatalError):
-    """What this node knows to be committed is not what its leader has: one of them has lost it."""
+    """This node's committed log has diverged from the leader's, so one of them has lost data."""
 
 
 def exit_process(reason: str) -> None:
@@ -154,7 +155,7 @@ def exit_process(reason: str) -> None:
 
 @dataclass(frozen=True)
 class TlsFiles:
-    """PEM files: the cluster's authority, this node's certificate and its key."""
+    """The paths of the PEM files for mutual TLS: the CA, this node's certificate and its key."""
 
     ca: Path
     cert: Path
@@ -163,11 +164,12 @@ class TlsFiles:
 
 @dataclass(frozen=True)
 class ConsensusConfig:
-    """Everything one consensus node needs to know; times in ms, sizes in bytes."""
+    """The configuration of one Raft node. Times are in milliseconds and sizes in bytes, unless a
+    field's name says otherwise."""
 
     node_id: str
     listen: str
-    peers: tuple[str, ...]  # the other first members, or with `join` members that can be asked
+    peers: tuple[str, ...]  # The other initial members; with `join`, any existing members.
     data_dir: Path
     cluster_secret: str | None = None
     tls: TlsFiles | None = None
@@ -178,24 +180,25 @@ class ConsensusConfig:
     election_min_ms: int = 300
     election_max_ms: int = 600
     leader_fallback_ms: int = (
-        800  # without a majority for so long a leader steps down (at least election_max_ms)
+        800  # A leader steps down after this long without a majority (at least election_max_ms).
     )
     disk_stall_ms: int = (
-        3000  # a leader whose disk reports nothing for so long makes way, if the others' disks work
+        3000  # A leader steps down if its disk hangs for this long and the others' disks work.
     )
-    disconnect_hint_ms: int = 50  # after the leader's connection closed: campaign within this
+    # Campaign within this time after the connection to the leader closes.
+    disconnect_hint_ms: int = 50
     proposal_timeout_ms: int = 10_000
     entry_bytes_max: int = 16 * MIB
     uncommitted_entries_max: int = 20_000
     uncommitted_bytes_max: int = 128 * MIB
-    append_entries_max: int = 1024  # so many at most go to a follower in one message
-    reads_max: int = 10_000  # linearizable reads that wait at this node
+    append_entries_max: int = 1024  # The most entries in one message to a follower.
+    reads_max: int = 10_000  # The most linearizable reads that may wait on this node.
     segment_bytes: int = 16 * MIB
     snapshot_journal_bytes: int = 64 * MIB
     snapshot_chunk_bytes: int = 512 * 1024
     trailing_entries: int = 10_000
     trailing_bytes: int = 32 * MIB
-    past_bytes: int = 0  # of old log and snapshots, for whoever looks into the past
+    past_bytes: int = 0  # How much old log and snapshots to archive for log replay.
     past_age_s: float = 0.0
     disabled_guards: frozenset[str] = frozenset()  # names from guards.GUARDS; only for tests
     on_fatal: Callable[[str], None] = exit_process
@@ -211,4 +214,4 @@ class PeerStatus:
     match_index: int
     last_contact_ms: float | None
     standing: str = "voter"  # or joining, or learner
-    disk_full: bool = False  # it says that it can take no entries; only the leader is told
+    disk_full: bool = False  # The peer reports a full disk; only the leader knows this.

@@ -1,8 +1,9 @@
-"""Pins pysyncobj to the four source files whose private layout the adapter overrides.
+"""Verifies pysyncobj's source files, and patches its module-level globals.
 
-Any other content of these files could silently drop a guard, so importing consensus fails instead.
-Also installs the three module-level hooks the library offers no argument for: its journal factory,
-its poller (we own no sockets there) and its clock.
+`Engine` overrides private methods in four of the library's files. A change in those files could
+silently disable a guard, so importing this package fails if their hashes differ. This module also
+replaces what the library has no argument for: its journal factory, poller, clock and random
+numbers.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ def check_sources(folder: Path, expected: dict[str, str]) -> None:
 
 
 class NullPoller:
-    """The engine polls after every tick; our sockets live in asyncio, so there is nothing to do."""
+    """A poller that does nothing. The engine polls after every tick, but asyncio owns the
+    sockets."""
 
     def subscribe(self, descr: int, callback: object, mask: int) -> None:
         raise AssertionError("the engine must not own sockets")
@@ -51,7 +53,7 @@ class NullPoller:
 
 
 class Surroundings(Protocol):
-    """Clock and chance of whatever runs right now; the node, or a simulation of many."""
+    """A source of time and randomness: the real one, or a simulation's."""
 
     def monotonic(self) -> float: ...
     def random(self) -> float: ...
@@ -59,7 +61,7 @@ class Surroundings(Protocol):
 
 
 class RealSurroundings:
-    """The slewed clock of this machine, and chance nobody can guess."""
+    """The host's monotonic clock and real randomness."""
 
     monotonic = staticmethod(time.monotonic)
     random = staticmethod(random.random)
@@ -70,7 +72,7 @@ _surroundings: Surroundings = RealSurroundings()
 
 
 def surround(surroundings: Surroundings) -> Surroundings:
-    """Replaces clock and chance of the whole process, and returns what was there before."""
+    """Replace the clock and randomness for the whole process, and return the previous source."""
     global _surroundings
     before, _surroundings = _surroundings, surroundings
     library.monotonicTime = surroundings.monotonic
@@ -102,10 +104,10 @@ def now() -> float:
 
 
 def uniform(low: float, high: float) -> float:
-    """A random number from the engine's generator, replaceable for the same reason."""
+    """Return a random number in a range, from a generator that simulations can replace."""
     return low + (high - low) * float(library.random.random())
 
 
 def token(count: int) -> bytes:
-    """Bytes that nobody else draws: they tell two boots or two files apart, and keep no secret."""
+    """Return random bytes for a unique id, such as a boot id or file nonce. Not for secrets."""
     return _surroundings.token(count)

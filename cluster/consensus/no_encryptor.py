@@ -1,5 +1,7 @@
-"""Stands in for the library's encryption by a password, which nothing here uses: its import loads
-`cryptography`, 2 MiB and 60 ms of each node. Has to be imported before pysyncobj."""
+"""Replaces pysyncobj's unused encryption module with a stub. Import this before pysyncobj.
+
+The real module imports `cryptography`, which costs each node 2 MiB and 60 ms.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +9,6 @@ import sys
 from types import ModuleType
 
 _NAME = "pysyncobj.encryptor"
-_encryptor = ModuleType(_NAME, "Says that there is none.")
+_encryptor = ModuleType(_NAME, "A stub without encryption.")
 vars(_encryptor).update(HAS_CRYPTO=False, getEncryptor=None)
 sys.modules.setdefault(_NAME, _encryptor)

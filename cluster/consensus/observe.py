@@ -1,6 +1,6 @@
-"""What others may see of a running node without being able to change anything.
+"""Read-only views into a running Raft node, for health checks, backups and log replay.
 
-Apart from the public interface, because nothing that decides anything may depend on it.
+They are separate from the `Consensus` interface because no protocol decision may depend on them.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ from .replication.applier import COMMAND
 
 @dataclass(frozen=True)
 class Health:
-    """What keeps a member from doing its part. `disk_silent_ms`: for how long the journal's disk
-    has owed an answer. `snapshot_is_arriving`: the log here was so far behind that the leader began
-    to send the whole state."""
+    """Conditions that keep a member from taking part in Raft.
+
+    `disk_silent_ms` is how long the journal's current write has been pending.
+    `snapshot_is_arriving` means that this node was so far behind that the leader is sending it a
+    snapshot.
+    """
 
     disk_is_full: bool = False
     disk_silent_ms: int = 0
-    disk_stall_ms: int = 0  # from which silence on a leader counts its disk as hung
+    disk_stall_ms: int = 0  # The threshold at which a leader considers its disk hung.
     snapshot_is_arriving: bool = False
 
 
@@ -41,15 +44,15 @@ def health_of(consensus: Consensus) -> Health:
 
 
 def applied_members(consensus: Consensus) -> MemberList:
-    """The configuration as of what this node has applied: committed, but perhaps an old one."""
+    """Return the last configuration that this node applied. It is committed but may be stale."""
     core = consensus._core
     return core.roster.at(core.engine.applied_index) if core is not None else NOBODY
 
 
 def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, SupportsBytes]] | None:
-    """What the machine was given behind the entry `after`, by index; None if the log no longer has
-    that. Elections and changes of members have an index, too, and are left out. `bytes()` of an
-    entry may read from disk."""
+    """Return (index, command) for each applied entry after the index `after`, or None if the log
+    was compacted past it. No-ops and configurations are omitted. `bytes(command)` may read from
+    disk."""
     core, journal = consensus._core, consensus._journal
     if core is None or journal is None or not journal.first_index <= after:
         return None
@@ -70,6 +73,6 @@ class _Applied(NamedTuple):
 
 
 def observe_timer(consensus: Consensus, listener: Callable[[float], None]) -> None:
-    """`listener(due_at)` each time the one timer of this node fires, which it does many times a
-    second, idle or not; `due_at`, on the monotonic clock, is when it should have."""
+    """Call `listener(due_at)` whenever the node's timer fires, which is many times a second even
+    when idle. `due_at` is the scheduled time on the monotonic clock."""
     consensus._ticker.on_due = listener

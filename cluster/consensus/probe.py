@@ -1,6 +1,6 @@
-"""A look inside one running node, for simulation and tests: facts only, in Raft's own words.
+"""Exposes a running node's Raft state to simulations and tests.
 
-Says nothing of the engine, so whoever checks invariants with it keeps working under another one.
+It uses Raft's terms and hides pysyncobj, so that invariant checks do not depend on the engine.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ Mark = tuple[int, str | None, Role, int, int, int, int, int]
 
 @dataclass(frozen=True)
 class Probe:
-    """Valid from the end of `Consensus.start()`."""
+    """A read-only view of one node's Raft state. It is valid once `Consensus.start()` has
+    returned."""
 
     core: Core
     journal: Journal
 
     @staticmethod
     def into(consensus: Consensus) -> Probe | None:
-        """None before the node has recovered."""
+        """Return a probe for the node, or None before it has recovered from disk."""
         core = consensus._core
         return None if core is None else Probe(core, core.journal)
 
     def mark(self) -> Mark:
-        """Differs whenever anything else here could."""
+        """Return a tuple that changes whenever any other value of this probe may have changed."""
         engine, journal = self.core.engine, self.journal
         return (
             engine.term,
@@ -48,7 +49,7 @@ class Probe:
 
     @property
     def first_index(self) -> int:
-        """The point before the first entry that is held in memory."""
+        """The index just before the first entry that is held in memory."""
         return self.journal.first_index
 
     @property
@@ -57,12 +58,13 @@ class Probe:
 
     @property
     def durable_index(self) -> int:
-        """Up to here the log would survive a loss of power at this moment."""
+        """The last index that would survive a power loss now."""
         return self.journal.durable_index
 
     @property
     def vote_generation(self) -> int:
-        """Term and vote are durable as soon as `durable_generation` has come so far."""
+        """The journal generation that must be durable for the current term and vote to be
+        durable."""
         return self.journal.hard_state_generation
 
     @property
@@ -78,14 +80,14 @@ class Probe:
 
     @property
     def awaits_install(self) -> bool:
-        """A leader takes a silent follower for alive, as it has all of a snapshot."""
+        """True if this leader assumes that a silent follower is alive and installing a snapshot."""
         return self.core.replicator.awaits_install()
 
     # Members -------------------------------------------------------------------------------
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """By the newest configuration in this node's log."""
+        """The voters in the newest configuration in this node's log."""
         return self.core.roster.current.voters
 
     @property
@@ -93,49 +95,49 @@ class Probe:
         return self.core.roster.current.ids
 
     def folder_of(self, node_id: str) -> str | None:
-        """The data folder a member is known by, "" if by none so far, None for no member."""
+        """Return a member's data folder id, "" if it is not bound yet, or None for a non-member."""
         member = self.core.roster.current.find(node_id)
         return None if member is None else member.folder
 
     @property
     def members_are_durable(self) -> bool:
-        """That configuration would survive a loss of power at this moment."""
+        """True if the current configuration would survive a power loss now."""
         return self.core.roster.index <= self.journal.durable_index
 
     # A leader ------------------------------------------------------------------------------
 
     def acked(self, peer: str) -> int:
-        """What the commit rule believes to be on the peer's disk; the leader's own may lag behind
-        it."""
+        """Return the peer's match index, which may be ahead of the leader's own disk."""
         return self.core.replicator.acked(peer)
 
     @property
     def entries_sent(self) -> int:
-        """To all followers together, repetitions included."""
+        """The number of entries sent to all followers, including resends."""
         return self.core.counters.entries_sent
 
     @property
     def heard_leader_at(self) -> float:
-        """When the last valid message of a leader was taken in, on this node's clock."""
+        """When the last valid message from a leader was handled, on this node's clock."""
         return self.core.election.last_heard
 
     @property
     def promised_vote(self) -> tuple[str, int]:
-        """To whom, and for which term; the answer that says so may still wait for the disk."""
+        """The candidate and term of the last granted pre-vote. The reply may still await the
+        disk."""
         return self.core.election.promised
 
     @property
     def waiting(self) -> int:
-        """Proposals taken and not ended."""
+        """The number of pending proposals."""
         return len(self.core.proposals)
 
     @property
     def is_halted(self) -> bool:
-        """It has stopped for good and says nothing more."""
+        """True if the node has stopped permanently."""
         return self.core.halted
 
     # Trouble -------------------------------------------------------------------------------
 
     def errors(self) -> dict[str, int]:
-        """Counters that stay at zero in a cluster whose members and disks are honest."""
+        """Return the error counters, which stay at zero while members and disks work correctly."""
         return dict(self.core.counters.errors)

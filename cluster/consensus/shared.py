@@ -1,4 +1,4 @@
-"""What the sides of one node share; passed as one thing because every side needs all of it."""
+"""The dependencies that most components of a Raft node need, bundled as one object."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Shared:
 
 
 class Side:
-    """One of the sides, with what they share."""
+    """A base class for Raft components, which copies the fields of `Shared` to attributes."""
 
     def __init__(self, shared: Shared) -> None:
         self._config = shared.config

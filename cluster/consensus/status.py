@@ -1,4 +1,4 @@
-"""Facts of a running core as plain values, for pages and metrics."""
+"""Collects the status of a running `Core` as plain values, for the status API and metrics."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The one timer of a node. It looks at the clock often while work is under way, and while there is
-none only when something is due: a heartbeat, an election.
+"""The single timer of a Raft node, which drives heartbeats, elections and timeouts.
 
-What arrives runs the node at once, timer or not; so this is only about what time alone brings.
+It fires often while work is in progress, and otherwise only when a heartbeat or election is due.
+Incoming messages run the node immediately and do not wait for the timer.
 """
 
 from __future__ import annotations
@@ -14,23 +14,24 @@ from .host import Host
 from .interface import Role
 from .library import now
 
-# A longer rest could look like a node that was not scheduled, see `Core._note_stall`; a shorter one
-# than between two heartbeats would wake an idle node for nothing.
+# The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
+# shorter than the heartbeat interval would wake an idle node needlessly.
 REST_SHARE = 1 / 4  # of the shortest election timeout
 
 
 class Ticker:
-    """`tick` is called when the time has come; it or what it wakes plans the next one."""
+    """Calls `tick` when the timer fires. The run that `tick` triggers must call `plan` again."""
 
     def __init__(self, host: Host, tick: Callable[[], None]) -> None:
         self._host = host
         self._tick = tick
         self._timer: asyncio.TimerHandle | None = None
         self._at = 0.0
-        self.on_due: Callable[[float], None] = lambda due_at: None  # for who measures lateness
+        # A hook for measuring event loop lag.
+        self.on_due: Callable[[float], None] = lambda due_at: None
 
     def plan(self, core: Core) -> None:
-        """After every run, as it may have changed what is due."""
+        """Schedule the next tick. Call this after every run, because deadlines may have changed."""
         at, often_s = now(), self._host.timer_s
         if self._timer is not None and self._at - at <= often_s:
             return
@@ -53,7 +54,7 @@ class Ticker:
 
 
 def rest_s(core: Core, at: float) -> float:
-    """For how long nothing is due unless something arrives; 0 while work is under way."""
+    """Return how long the node may sleep if no message arrives, or 0 while work is in progress."""
     engine = core.engine
     if engine.leader() is None or _has_work(core):
         return 0.0
@@ -63,7 +64,7 @@ def rest_s(core: Core, at: float) -> float:
 
 
 def _has_work(core: Core) -> bool:
-    """Something is under way that time alone may end, or that is done in steps."""
+    """Return whether any operation in progress needs timeouts or further steps."""
     return (
         not core.journal.is_durable
         or len(core.proposals) > 0

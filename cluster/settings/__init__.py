@@ -1,12 +1,12 @@
-"""All settings of a node in one table, because a setting that has three spellings has three bugs.
+"""A node's settings, all defined in the struct `Settings`.
 
-The table is the struct `Settings`: from a field follow the flag (`--heartbeat-ms`), the environment
-variable (`QUORATE_HEARTBEAT_MS`), the TOML key (`heartbeat_ms`), the type, the range, the default
-and the help text. Layers, later ones win: defaults, TOML file, environment, flags.
+Each field defines a flag (`--heartbeat-ms`), an environment variable (`QUORATE_HEARTBEAT_MS`) and a
+TOML key (`heartbeat_ms`), with its type, range, default and help text. Flags override the
+environment, which overrides the TOML file, which overrides the defaults.
 
-Whatever is wrong ends as a `SettingsError` of one line that names the setting, the value, where it
-came from, and the fix. A `Settings` that exists is valid. What may change while the cluster runs
-(limits of a queue, access rights) belongs to the replicated state, not here.
+Every mistake raises a one-line `SettingsError` that names the setting, the value, its source and
+the fix. A `Settings` instance is therefore always valid. Configuration that can change at run time
+(queue limits, access rights) belongs in the replicated state instead.
 """
 
 import re
@@ -26,7 +26,6 @@ from .addresses import (
     parse_address,
     require_one_spelling,
 )
-from .checks import check_numbers
 from .layers import Layers, flag_of, secret_names, variable_of
 from .masking import HIDDEN, without_credentials
 from .secret_file import secret_of
@@ -40,13 +39,14 @@ __all__ = [
     "without_credentials",
 ]
 
-SECRET_CHARACTERS_MIN = 16  # below this a secret can be guessed: warned about
+SECRET_CHARACTERS_MIN = 16  # A shorter secret causes a warning.
 
-LONG_SECONDS = 1e9  # thirty years: long enough for anything, and finite
+LONG_SECONDS = 1e9  # About thirty years: long enough for any use, but finite.
 Milliseconds = Annotated[int, Meta(ge=1, le=3_600_000)]
 
 
-_SECRET = Meta(extra={"secret": True})  # never shown, in no page, log or bundle
+# Marks a value that no page, log or support bundle may show.
+_SECRET = Meta(extra={"secret": True})
 
 
 def _help(text: str) -> Meta:
@@ -54,28 +54,33 @@ def _help(text: str) -> Meta:
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's settings, complete and checked: defaults that follow from others are filled in.
+    """A node's complete, validated settings. `quorate node --help` describes each field.
 
-    Raises SettingsError when a rule between settings is broken.
+    Defaults that depend on other fields, such as `advertise`, are filled in.
+
+    Raises:
+        SettingsError: A value is invalid or conflicts with another setting.
     """
 
-    listen: Annotated[str, _help("host:port for the other nodes (Raft)")] = "127.0.0.1:7001"
+    listen: Annotated[str, _help("host:port on which to listen for other nodes (Raft)")] = (
+        "127.0.0.1:7001"
+    )
     peers: Annotated[
         tuple[str, ...],
         _help(
-            "host:port of every node, separated by commas; may include this one; counts at the"
-            " first start only"
+            "comma-separated host:port of all nodes, optionally including this one; used "
+            "only at the first start"
         ),
     ] = ()
     join: Annotated[
-        bool, _help("wait to be added to the running cluster of which peers are members")
+        bool, _help("wait to be added to the running cluster that the peers belong to")
     ] = False
     advertise: Annotated[
-        str, _help("host:port under which other nodes reach this one; default: listen")
+        str, _help("host:port at which other nodes reach this node; default: listen")
     ] = ""
     http: Annotated[str, _help("host:port of the API")] = "127.0.0.1:8000"
     advertise_http: Annotated[
-        str, _help("host:port under which clients reach the API; default: http")
+        str, _help("host:port at which clients reach the API; default: http")
     ] = ""
     ingest: Annotated[
         int,
@@ -84,61 +89,77 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = 0
     access_key_file: Annotated[
         Path | None,
-        _help("file with the first admin key: a new cluster asks for keys from its first moment"),
+        _help("file with the first admin key; a new cluster then requires keys from the start"),
     ] = None
     access_recovery_key_file: Annotated[
         Path | None,
-        _help("file with an admin key that is added once this node leads, as all others are lost"),
+        _help(
+            "file with an admin key to add when this node becomes leader; use it if all "
+            "admin keys are lost"
+        ),
     ] = None
     http_tls_cert: Annotated[
-        Path | None, _help("certificate of the API; with it clients speak https")
+        Path | None, _help("TLS certificate of the API; clients must then use https")
     ] = None
-    http_tls_key: Annotated[Path | None, _help("private key of that certificate")] = None
+    http_tls_key: Annotated[Path | None, _help("private key for http_tls_cert")] = None
     http_tls_ca: Annotated[
-        Path | None, _help("authority of the other nodes' certificates; default: raft_tls_ca")
+        Path | None, _help("CA certificate for the other nodes' APIs; default: raft_tls_ca")
     ] = None
-    data: Annotated[Path, _help("folder of journal, snapshots and history")] = Path("data")
+    data: Annotated[Path, _help("folder for the journal, snapshots and history")] = Path("data")
     cluster_secret: Annotated[
-        str | None, _SECRET, _help("shared by all nodes; better in the environment than in a flag")
+        str | None,
+        _SECRET,
+        _help(
+            "secret that nodes use to authenticate each other; prefer the environment "
+            "variable to the flag"
+        ),
     ] = None
     cluster_secret_file: Annotated[
-        Path | None, _help("file with the shared secret, as containers are given them")
+        Path | None, _help("file that contains cluster_secret, such as a container secret")
     ] = None
     encryption_key: Annotated[
-        str | None, _SECRET, _help("encrypts secrets of users; the same on all nodes")
+        str | None,
+        _SECRET,
+        _help("key that encrypts stored secrets; must be the same on all nodes"),
     ] = None
     encryption_key_file: Annotated[
-        Path | None, _help("file with it; a new key goes above the old ones, one a line")
+        Path | None,
+        _help("file with encryption keys, one per line; put a new key above the old ones"),
     ] = None
     text_references: Annotated[
         bool, _help("expand the text secret://name in payloads; off: only explicit references")
     ] = True
     raft_tls_ca: Annotated[
-        Path | None, _help("certificate of the authority that all nodes' certificates are from")
+        Path | None, _help("certificate of the CA that issued all nodes' Raft certificates")
     ] = None
     raft_tls_cert: Annotated[
-        Path | None, _help("this node's certificate, with its advertised address in it")
+        Path | None, _help("this node's Raft certificate; must contain its advertised address")
     ] = None
-    raft_tls_key: Annotated[Path | None, _help("private key of that certificate")] = None
+    raft_tls_key: Annotated[Path | None, _help("private key for raft_tls_cert")] = None
     name: Annotated[str, _help("the node's name in logs and pages; default: advertise")] = ""
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"], _help("the least severe level that is logged")
     ] = "info"
     fsync: Annotated[
-        bool, _help("force every entry to disk before answering; off only for benchmarks")
+        bool,
+        _help("sync every log entry to disk before acknowledging it; turn off only for benchmarks"),
     ] = True
-    heartbeat_ms: Annotated[Milliseconds, _help("pause between the leader's heartbeats")] = 75
+    heartbeat_ms: Annotated[Milliseconds, _help("interval between the leader's heartbeats")] = 75
     election_min_ms: Annotated[
-        Milliseconds, _help("shortest silence of the leader that starts an election")
+        Milliseconds, _help("lower bound of the random election timeout")
     ] = 300
     election_max_ms: Annotated[
-        Milliseconds, _help("longest silence of the leader that starts an election")
+        Milliseconds, _help("upper bound of the random election timeout")
     ] = 600
     snapshot_journal_mb: Annotated[
         int, Meta(ge=1, le=1 << 20), _help("journal growth in MiB that triggers a snapshot")
     ] = 64
-    past_mb: Annotated[int, Meta(ge=0, le=1 << 30), _help("MiB of old log for `bisect`")] = 4096
-    past_hours: Annotated[float, Meta(ge=0, le=87_600), _help("and how old it may become")] = 72.0
+    past_mb: Annotated[
+        int, Meta(ge=0, le=1 << 30), _help("MiB of old log to keep for `bisect`")
+    ] = 4096
+    past_hours: Annotated[
+        float, Meta(ge=0, le=87_600), _help("hours of old log to keep for `bisect`")
+    ] = 72.0
     payload_max_bytes: Annotated[
         int, Meta(ge=1, le=64 << 20), _help("largest payload of one job")
     ] = 256 << 10
@@ -146,31 +167,35 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         8 << 20
     )
     output_max_bytes: Annotated[
-        int, Meta(ge=0, le=64 << 20), _help("largest output kept of one job")
+        int, Meta(ge=0, le=64 << 20), _help("largest output that is kept for one job")
     ] = 64 << 10
     queue_jobs_max: Annotated[
-        int, Meta(ge=1), _help("pending jobs per queue; above this submissions get 429")
+        int, Meta(ge=1), _help("most pending jobs per queue; further submissions get HTTP 429")
     ] = 5_000_000
     overload_wait_seconds: Annotated[
         float,
         Meta(ge=0, le=60),
-        _help("wait of commands for the log at which the leader begins to do less; 0: never"),
+        _help("the leader sheds load when commands wait this long for the log; 0: never"),
     ] = 1.0
     worker_ttl_seconds: Annotated[
-        float, Meta(ge=0.1, le=3600), _help("silence after which a worker counts as lost")
+        float,
+        Meta(ge=0.1, le=3600),
+        _help("a worker counts as lost after this long without a heartbeat"),
     ] = 10.0
     worker_reconnect_grace_seconds: Annotated[
-        float, Meta(ge=0, le=3600), _help("time to reconnect after a closed connection")
+        float,
+        Meta(ge=0, le=3600),
+        _help("time that a worker has to reconnect after its connection closes"),
     ] = 2.0
     release_wait_seconds: Annotated[
         float,
         Meta(ge=1, le=LONG_SECONDS),
-        _help("a job fails when its release has had no worker for so long"),
+        _help("a job fails if its release has had no worker for this long"),
     ] = 3600.0
     scaling_target_seconds: Annotated[
         float,
         Meta(ge=1, le=86_400),
-        _help("workers are asked for so that no job waits for longer"),
+        _help("scaling advice asks for enough workers that no job waits longer than this"),
     ] = 60.0
     idempotency_ttl_seconds: Annotated[
         float, Meta(ge=1, le=LONG_SECONDS), _help("how long an Idempotency-Key is remembered")
@@ -178,7 +203,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     dead_letters_max: Annotated[
         int,
         Meta(ge=0),
-        _help("failed jobs kept for replay in each queue, ten times as many in all; oldest leave"),
+        _help(
+            "most dead letters kept per queue, and ten times this in total; the oldest are "
+            "dropped first"
+        ),
     ] = 100_000
     step_results_max_mb: Annotated[
         int,
@@ -188,17 +216,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     clock_jump_seconds: Annotated[
         float,
         Meta(ge=0.5, le=86_400),
-        _help("a wall clock that jumps further, or is further off a majority's, is not followed"),
+        _help(
+            "the node ignores its wall clock if it jumps, or differs from the majority, by "
+            "more than this"
+        ),
     ] = 10.0
     clock_jump_wait_seconds: Annotated[
         float,
         Meta(ge=0, le=LONG_SECONDS),
-        _help("clocks that all jumped together are followed after so long without another jump"),
+        _help("if all clocks jump together, follow them after this long without another jump"),
     ] = 300.0
     unready_seconds: Annotated[
         float,
         Meta(ge=0, le=3600),
-        _help("told to stop, a node goes on for so long after /readyz says 503"),
+        _help("on shutdown, keep serving for this long after /readyz starts to return 503"),
     ] = 0.0
     drain_seconds: Annotated[
         float, Meta(ge=0, le=3600), _help("time that a stopping node gives requests in flight")
@@ -206,22 +237,31 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     loop_stall_warn_ms: Annotated[
         int,
         Meta(ge=0, le=3_600_000),
-        _help("a node that stands still for longer logs where; 0: nobody watches"),
+        _help("log a stack trace if the event loop is blocked for this long; 0: off"),
     ] = 500
     loop_stall_exit_seconds: Annotated[
         float,
         Meta(ge=0, le=LONG_SECONDS),
-        _help("a node that stands still for longer ends itself, to be started anew; 0: never"),
+        _help(
+            "exit, so that a supervisor can restart the node, if the event loop is blocked "
+            "for this long; 0: never"
+        ),
     ] = 30.0
     memory_limit_mb: Annotated[
         int,
         Meta(ge=0, le=1 << 30),
-        _help("at 90 % of so many MiB new work is refused; 0: the container's limit, if any"),
+        _help(
+            "memory limit in MiB; new work is refused at 90 % of it; 0: the container's "
+            "limit, if any"
+        ),
     ] = 0
     connections_expected: Annotated[
         int,
         Meta(ge=1, le=10_000_000),
-        _help("workers and clients at the same time; warns if files may be too few"),
+        _help(
+            "expected number of concurrent workers and clients; the node warns if its file "
+            "descriptor limit is too low"
+        ),
     ] = 1_000
     history_retention_days: Annotated[
         float, Meta(ge=0, le=36_500), _help("how long finished jobs are kept; 0: forever")
@@ -229,49 +269,65 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     history_fetch_mb_per_second: Annotated[
         float,
         Meta(ge=0, le=10_000),
-        _help("MiB of finished jobs fetched from other nodes while some are lacking; 0: none are"),
+        _help(
+            "MiB per second at which missing job history is fetched from other nodes; 0: do "
+            "not fetch"
+        ),
     ] = 4.0
     backup_folder: Annotated[
-        Path | None, _help("folder for backups, the same on all nodes; without it there are none")
+        Path | None,
+        _help("folder for backups, the same on all nodes; if unset, no backups are scheduled"),
     ] = None
     backup_every_seconds: Annotated[
-        float, Meta(ge=1, le=LONG_SECONDS), _help("time between two whole backups")
+        float, Meta(ge=1, le=LONG_SECONDS), _help("interval between full backups")
     ] = 86_400.0
     backup_keep: Annotated[
-        int, Meta(ge=1, le=100_000), _help("whole backups that stay; older ones are removed")
+        int, Meta(ge=1, le=100_000), _help("number of full backups to keep; older ones are removed")
     ] = 7
-    backup_history: Annotated[bool, _help("put finished jobs into whole backups, too")] = False
+    backup_history: Annotated[bool, _help("include finished jobs in full backups")] = False
     backup_log: Annotated[
-        bool, _help("keep the log beside the backups, for a restore to any moment")
+        bool, _help("archive the log next to the backups, for point-in-time restore")
     ] = True
     backup_store: Annotated[
-        str, _help("address of a second place for backups, e.g. s3://bucket/quorate; none: empty")
+        str,
+        _help(
+            "URL of a store that receives copies of the backups, e.g. s3://bucket/quorate; "
+            "default: none"
+        ),
     ] = ""
     backup_store_seconds: Annotated[
-        float, Meta(ge=1, le=LONG_SECONDS), _help("how often what is new is sent there")
+        float, Meta(ge=1, le=LONG_SECONDS), _help("interval between uploads to backup_store")
     ] = 60.0
     feature_level_max: Annotated[
-        int, Meta(ge=0, le=10_000), _help("the cluster is not raised above it; 0: no bound")
+        int,
+        Meta(ge=0, le=10_000),
+        _help("highest feature level to which the cluster is raised; 0: no limit"),
     ] = 0
     feature_level_delay_seconds: Annotated[
         float,
         Meta(ge=0, le=LONG_SECONDS),
-        _help("from when all nodes know a feature level until it is used: the way back is open"),
+        _help(
+            "delay between all nodes supporting a feature level and the cluster using it; "
+            "you can still downgrade during this time"
+        ),
     ] = 3600.0
     job_timeout_seconds: Annotated[
-        float, Meta(ge=0.001, le=LONG_SECONDS), _help("execution time of a job that names none")
+        float,
+        Meta(ge=0.001, le=LONG_SECONDS),
+        _help("execution timeout for jobs that do not set one"),
     ] = 3600.0
     alerts_to: Annotated[
         str, _help("where alerts may be sent: any, public, or networks like 10.2.0.0/16")
     ] = "any"
     dashboard_url: Annotated[
-        str, _help("where links in messages lead, e.g. https://jobs.example.com; the leader: empty")
+        str,
+        _help("base URL for links in alerts, e.g. https://jobs.example.com; default: the leader's"),
     ] = ""
     traces_to: Annotated[
-        str, _help("collector that gets traces by OTLP, e.g. http://127.0.0.1:4318; none: empty")
+        str, _help("URL of an OTLP collector for traces, e.g. http://127.0.0.1:4318; default: none")
     ] = ""
     traces_part: Annotated[
-        float, Meta(ge=0, le=1), _help("part of the jobs that it gets; it gets all that fail")
+        float, Meta(ge=0, le=1), _help("fraction of jobs to trace; failed jobs are always traced")
     ] = 1.0
 
     def __post_init__(self) -> None:
@@ -297,49 +353,57 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             raise SettingsError("http_tls_cert and http_tls_key belong together: give both")
         _check_store(self)
         _check_reachability(self)
-        check_numbers(self)
+        _check_numbers(self)
         check_outgoing(self.alerts_to, self.dashboard_url, self.traces_to)
 
     @classmethod
     def load(cls, argv: Sequence[str], environ: Mapping[str, str]) -> Self:
-        """Merges all layers; `argv` without the program's name. `--help` prints and exits 0.
+        """Load settings from flags, environment variables and the TOML file that they name.
 
-        Raises SettingsError for anything that is not understood.
+        Args:
+            argv: Command-line arguments without the program name. `--help` prints help and exits.
+            environ: The environment variables.
+
+        Raises:
+            SettingsError: A setting is unknown or invalid.
         """
         return cls(**cls.given(argv, environ))
 
     @classmethod
     def given(cls, argv: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any]:
-        """What is set in any layer, without the defaults. Raises SettingsError."""
+        """Return only the values that `load` would find set explicitly. Raises SettingsError."""
         return Layers(cls).merged(argv, environ)
 
     @classmethod
     def from_toml(cls, path: str | Path) -> Self:
-        """Defaults and one file, for embedding. Relative paths start at the working directory.
+        """Load settings from the TOML file at `path`, ignoring flags and the environment.
 
-        Raises SettingsError.
+        Relative paths in the file are resolved from the working directory.
+
+        Raises:
+            SettingsError: The file cannot be read or has an invalid setting.
         """
         return cls(**Layers(cls).of_toml(Path(path)))
 
     @property
     def raft_tls(self) -> tuple[Path, Path, Path] | None:
-        """Authority, certificate and key, or None without TLS between nodes."""
+        """The CA, certificate and key files for Raft, or None if nodes do not use TLS."""
         if self.raft_tls_ca is None or self.raft_tls_cert is None or self.raft_tls_key is None:
             return None
         return self.raft_tls_ca, self.raft_tls_cert, self.raft_tls_key
 
     @property
     def node_count(self) -> int:
-        """Nodes of the cluster, with this one."""
+        """The number of configured nodes, including this one."""
         return len(self.peers) + 1
 
     def warnings(self) -> list[str]:
-        """What works but is hardly meant; one sentence each, for the log."""
+        """Return one warning for each setting that is valid but probably a mistake."""
         found = []
         if self.node_count % 2 == 0 and not self.join:
             found.append(
-                f"{self.node_count} nodes survive no more failures than {self.node_count - 1}: "
-                "add or remove one"
+                f"{self.node_count} nodes survive no more failures than "
+                f"{self.node_count - 1}: add or remove one node"
             )
         if not self.fsync:
             found.append(
@@ -351,8 +415,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.cluster_secret is not None and bare(self.cluster_secret) != self.cluster_secret:
             found.append(
-                "cluster_secret has quotes, blanks or a line end around it, which count as a part "
-                "of it: other nodes need the same"
+                "cluster_secret has quotes, blanks or a line end around it, which are "
+                "part of the secret: remove them, or use exactly the same value on all "
+                "nodes"
             )
         if self.ingest:
             found.append(
@@ -361,9 +426,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             )
         if not is_loopback(self.http) and self.access_key_file is None:
             found.append(
-                f"http = {self.http!r}: whoever reaches this port can read all jobs and start any "
-                "task unless keys are asked for (`quorate access init`); neither cluster_secret "
-                "nor raft_tls protects it"
+                f"http = {self.http!r}: anyone who reaches this port can read all jobs "
+                "and start any task unless you require access keys (`quorate access "
+                "init`); neither cluster_secret nor raft_tls protects it"
             )
         remote = [peer for peer in self.peers if not is_loopback(peer)]
         if remote and is_loopback(self.advertise):
@@ -373,20 +438,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
     def public(self) -> dict[str, object]:
-        """All settings for pages and logs: without the secrets."""
+        """Return all settings with secrets masked, for pages and logs."""
         values = msgspec.structs.asdict(self)
         values |= {key: str(value) for key, value in values.items() if isinstance(value, Path)}
         values["backup_store"] = without_credentials(self.backup_store)
         return values | dict.fromkeys(self._secrets(), HIDDEN)
 
     def without_secrets(self, text: str) -> str:
-        """A text of which nobody knows what went into it, fit to be shown."""
+        """Mask this node's secrets and any URL credentials in arbitrary text."""
         for secret in self._secrets().values():
             text = text.replace(secret, HIDDEN)
         return without_credentials(text)
 
     def _secrets(self) -> dict[str, str]:
-        """Those that are set."""
+        """Return the secret settings that have a value."""
         return {name: value for name in secret_names(type(self)) if (value := getattr(self, name))}
 
     def __repr__(self) -> str:
@@ -394,7 +459,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _check_tls(settings: Settings) -> None:
-    """All three files or none: half of it would be taken for the whole."""
+    """Require all three Raft TLS files or none, so that a partial setup is not mistaken for TLS."""
     keys = ("raft_tls_ca", "raft_tls_cert", "raft_tls_key")
     missing = [key for key in keys if getattr(settings, key) is None]
     if missing and len(missing) < len(keys):
@@ -410,22 +475,23 @@ def _check_encryption(settings: Settings) -> None:
     has_one = settings.encryption_key is not None
     if has_one and not (keys and all(re.fullmatch(key, word) for word in keys)):
         raise SettingsError(
-            "encryption_key: 64 hexadecimal digits are needed, for a tenant behind its name and "
-            "`=`: write what `openssl rand -hex 32` prints"
+            "encryption_key: 64 hexadecimal digits are needed (for a tenant's key, write "
+            "tenant=KEY): generate a key with `openssl rand -hex 32`"
         )
 
 
 def _check_store(settings: Settings) -> None:
     store = settings.backup_store
     if store and "://" not in store:
-        shown = HIDDEN if "@" in store else repr(store)  # perhaps a password, in no known place
+        shown = HIDDEN if "@" in store else repr(store)  # It may contain a password.
         raise SettingsError(
-            f"backup_store: {shown} is no address; write e.g. s3://bucket/quorate, or "
+            f"backup_store: {shown} is not a URL; write e.g. s3://bucket/quorate, or "
             "file:///mnt/backups for a folder"
         )
     if store and settings.backup_folder is None:
         raise SettingsError(
-            "backup_store: needs backup_folder, a folder of the node's own that backups go through"
+            "backup_store: needs backup_folder, because backups are written to that "
+            "local folder first and then uploaded"
         )
 
 
@@ -444,12 +510,31 @@ def _check_reachability(settings: Settings) -> None:
         value = getattr(settings, key)
         if settings.peers and parse_address(value, key)[0] in ("0.0.0.0", "::"):
             raise SettingsError(
-                f"{key} = {value!r} tells others no address: set {flag_of(key)} to the host:port "
-                "under which they reach this node"
+                f"{key} = {value!r} is a wildcard address that others cannot connect to: "
+                f"set {flag_of(key)} to the host:port at which they reach this node"
             )
     if settings.join and not settings.peers:
         raise SettingsError("join is set but peers is empty: name members of the running cluster")
     if settings.listen == settings.http:
         raise SettingsError(
             f"listen and http are both {settings.http!r}: give them different ports"
+        )
+
+
+def _check_numbers(settings: Settings) -> None:
+    """Raise SettingsError if the election timeouts or the size limits conflict."""
+    if settings.election_min_ms <= 3 * settings.heartbeat_ms:
+        raise SettingsError(
+            f"election_min_ms = {settings.election_min_ms} must be more than three heartbeats "
+            f"({3 * settings.heartbeat_ms} ms): raise it or lower heartbeat_ms"
+        )
+    if settings.election_max_ms <= settings.election_min_ms:
+        raise SettingsError(
+            f"election_max_ms = {settings.election_max_ms} must be more than election_min_ms "
+            f"({settings.election_min_ms}): raise it, twice as much is usual"
+        )
+    if settings.payload_max_bytes > settings.request_max_bytes:
+        raise SettingsError(
+            f"payload_max_bytes = {settings.payload_max_bytes} does not fit into request_max_bytes "
+            f"({settings.request_max_bytes}): raise that or lower this"
         )

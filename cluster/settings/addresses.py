@@ -1,4 +1,4 @@
-"""What an address is, and the error of every setting that is none of what it should be."""
+"""Parses and validates network addresses in settings, and defines `SettingsError`."""
 
 import ipaddress
 import re
@@ -8,7 +8,7 @@ from .masking import without_bare_credentials
 
 
 class SettingsError(ValueError):
-    """One line for the operator: which setting, which value, how to fix it."""
+    """A setting is invalid. The one-line message names the setting, its value and the fix."""
 
     def __init__(self, line: str) -> None:
         super().__init__(without_bare_credentials(line))
@@ -31,30 +31,30 @@ def is_loopback(address: str) -> bool:
     """Whether `host:port` can only be reached from this machine."""
     host, _ = parse_address(address, "address")
     if host == "localhost":
-        return True  # what it really means here is checked when the port is taken
+        return True  # The actual address is checked when the port is bound.
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
-        return False  # a name: nobody knows what it will mean tomorrow
+        return False  # A host name may resolve differently later.
     return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
 
 
 def require_one_spelling(addresses: Iterable[str]) -> None:
-    """Raises SettingsError when two of them lead to the same node: each would count as a member,
-    and one that does not exist has a vote as well."""
+    """Raise SettingsError if two addresses are different spellings of the same node. Each spelling
+    would count as a voter, including the one that does not exist."""
     seen: dict[tuple[str, int], str] = {}
     for address in addresses:
-        for place in _places(address):
+        for place in _normalized(address):
             first = seen.setdefault(place, address)
             if first != address:
                 raise SettingsError(
-                    f"peers: {first} and {address} are the same node: write it in one way, on all "
-                    "nodes"
+                    f"peers: {first} and {address} are the same node: use one spelling of "
+                    "its address on all nodes"
                 )
 
 
-def _places(address: str) -> list[tuple[str, int]]:
-    """Where an address leads, as far as it can be told without asking anybody."""
+def _normalized(address: str) -> list[tuple[str, int]]:
+    """Return the normalized (host, port) pairs for an address, without a DNS lookup."""
     host, port = parse_address(address, "peers")
     host = host.lower().rstrip(".")
     if host == "localhost":
@@ -67,7 +67,7 @@ def _places(address: str) -> list[tuple[str, int]]:
 
 
 def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
-    """Where a node sends what nobody has asked it for. Raises SettingsError."""
+    """Validate the settings for alerts, dashboard links and traces. Raises SettingsError."""
     from quorate.wire.outgoing.addresses import AddressRules
 
     try:
@@ -76,11 +76,11 @@ def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
         raise SettingsError(f"alerts_to: {error}") from None
     if dashboard_url and not re.fullmatch(r"https?://[^/?#\s]+", dashboard_url):
         raise SettingsError(
-            f"dashboard_url = {dashboard_url!r} is no address of a dashboard: write e.g. "
-            "https://jobs.example.com, with nothing behind the name and port"
+            f"dashboard_url = {dashboard_url!r} is not a valid base URL: write e.g. "
+            "https://jobs.example.com, with nothing after the host and port"
         )
     if traces_to and not traces_to.startswith(("http://", "https://")):
         raise SettingsError(
-            f"traces_to = {traces_to!r} is no address of a collector: write e.g. "
-            "http://127.0.0.1:4318, where it takes OTLP over HTTP"
+            f"traces_to = {traces_to!r} is not an HTTP URL: write the collector's "
+            "OTLP/HTTP endpoint, e.g. http://127.0.0.1:4318"
         )

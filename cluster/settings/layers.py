@@ -1,6 +1,7 @@
-"""The layers of settings: TOML file, environment and flags, each value as the table's type.
+"""Reads settings from a TOML file, the environment and flags, and converts them to their types.
 
-The table itself is given: whatever struct it is, from a field follow its three spellings.
+The caller passes in the struct that defines the settings. The name of each flag, variable and TOML
+key is derived from a field of that struct.
 """
 
 import argparse
@@ -25,7 +26,7 @@ from .units import in_unit_of
 
 ENVIRONMENT_PREFIX = "QUORATE_"
 CONFIG_VARIABLE = "QUORATE_CONFIG"
-# Of commands and workers, though each is nearly one of ours.
+# Variables of the CLI and workers that would otherwise look like misspelled node settings.
 OTHERS_VARIABLES = frozenset(
     {"QUORATE_ALERT_FOR", "QUORATE_HTTP_TO", "QUORATE_JSON", "QUORATE_NO_HTTP"}
 )
@@ -41,13 +42,14 @@ _UNFILLED = re.compile(r"\$[\w{(]|%\w+%")
 
 
 class Layers:
-    """Reads what is set, for a table of settings."""
+    """Reads the values for a settings struct from a TOML file, the environment and flags."""
 
     def __init__(self, table: type[msgspec.Struct]) -> None:
         self._fields = {info.name: info for info in msgspec.structs.fields(table)}
 
     def merged(self, argv: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any]:
-        """What is set in any layer; later ones win. Raises SettingsError."""
+        """Return all explicitly set values. Flags override variables, which override the file.
+        Raises SettingsError."""
         flags = vars(self._parser().parse_args(list(argv)))
         config = flags.pop("config", None) or bare(environ.get(CONFIG_VARIABLE, ""))
         values = self.of_toml(Path(config)) if config else {}
@@ -55,7 +57,7 @@ class Layers:
         return values | {k: self._convert(k, text, flag_of(k)) for k, text in flags.items()}
 
     def of_toml(self, path: Path) -> dict[str, Any]:
-        """Raises SettingsError."""
+        """Return the values in a TOML file. Raises SettingsError."""
         values = {}
         for key, value in _document(path).items():
             if key not in self._fields:
@@ -69,7 +71,8 @@ class Layers:
         return values
 
     def _of_environment(self, environ: Mapping[str, str]) -> dict[str, Any]:
-        """Variables of the table; others may be a client's, unless one is nearly one of ours."""
+        """Return the values in the environment. An unknown QUORATE_ variable may belong to a
+        client, so it is an error only if it closely resembles a setting."""
         variables = {variable_of(key): key for key in self._fields}
         values = {}
         for variable, text in environ.items():
@@ -86,31 +89,32 @@ class Layers:
         return values
 
     def _convert(self, key: str, value: object, source: str) -> object:
-        """One value of one layer to the type in the table; texts from flags and variables too."""
+        """Convert a TOML value, or the text of a flag or variable, to the field's type."""
         info = self._fields[key]
         base = _base(info.type)
         from_text = isinstance(value, str) and source != "TOML"
         given, why = value, ""
-        if isinstance(value, str) and not is_secret(info):  # of a secret, every character counts
+        if isinstance(value, str) and not is_secret(info):  # Secrets are never trimmed.
             plain = bare(value) if from_text else value
-            # A node that has begun in a folder with quotes in its name keeps what it has stored.
+            # Keep quotes in the name of an existing folder, because it may hold a node's data.
             if plain != value and not (base is Path and Path(value).exists()):
                 value = plain
             if base is Path and value:
                 if from_text and " #" in value and not Path(value).exists():
                     raise SettingsError(
-                        f"{key} = {given!r} ({source}) has a comment behind it, which would be a "
-                        "part of the name: take it out, or create the folder first"
+                        f"{key} = {given!r} ({source}) ends with a comment, which would "
+                        "become part of the path: remove the comment, or create the "
+                        "folder first"
                     )
                 if _UNFILLED.search(value) and not Path(value).exists():
                     raise SettingsError(
-                        f"{key} = {given!r} ({source}) names a variable, which nobody fills in "
-                        "here: write the path itself"
+                        f"{key} = {given!r} ({source}) names a variable, but variables "
+                        "are not expanded here: write the path itself"
                     )
                 return Path(value).expanduser()
             try:
                 value = _read(key, base, value)
-            except ValueError as error:  # it stays, to be refused by the type
+            except ValueError as error:  # The conversion below rejects the unchanged value.
                 why = f" ({error})"
         try:
             return msgspec.convert(value, info.type, strict=not from_text or base == str | None)
@@ -147,7 +151,8 @@ class Layers:
 
 
 def _read(key: str, base: Any, text: str) -> object:
-    """A text as what it says. Raises ValueError."""
+    """Parse text as a list, switch or number with a unit, depending on the field. Raises
+    ValueError."""
     if base == tuple[str, ...]:
         return [part.strip() for part in text.split(",") if part.strip()]
     if key == "log_level":
@@ -158,7 +163,7 @@ def _read(key: str, base: Any, text: str) -> object:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Speaks through SettingsError, so that one place prints and one place exits."""
+    """An argument parser that raises SettingsError instead of printing and exiting."""
 
     known: Sequence[str] = ()
 
@@ -180,14 +185,15 @@ def variable_of(key: str) -> str:
 
 
 def is_secret(info: FieldInfo) -> bool:
-    """Whether the table says that nobody may see the value."""
+    """Return whether the field is marked as a secret."""
     metas = get_args(info.type)[1:]
     return any(isinstance(meta, Meta) and (meta.extra or {}).get("secret") for meta in metas)
 
 
 @cache
 def secret_names(table: type[Struct]) -> list[str]:
-    """Kept, because whole logs are searched for secrets line by line."""
+    """Return the names of the secret fields. This is cached because logs are masked line by
+    line."""
     return [info.name for info in msgspec.structs.fields(table) if is_secret(info)]
 
 
@@ -205,13 +211,13 @@ def _document(path: Path) -> dict[str, Any]:
 
 
 def _base(annotation: Any) -> Any:
-    """The type of a field; an optional path is read like any path."""
+    """Return a field's type without annotations. `Path | None` becomes `Path`."""
     base = get_args(annotation)[0]
     return Path if base == Path | None else base
 
 
 def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
-    """The known word that resembles this one, as the end of a sentence; empty if none does."""
+    """Return a ": did you mean ...?" suffix with the closest known word, or "" if none is close."""
     from difflib import get_close_matches
 
     close = get_close_matches(word, known, n=1, cutoff=cutoff)
@@ -219,7 +225,7 @@ def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
 
 
 def _expected(annotation: Any) -> str:
-    """The type of a field in words, from the table."""
+    """Describe a field's type and range in words, for error messages."""
     args = get_args(annotation)
     base, metas = _base(annotation), [meta for meta in args[1:] if isinstance(meta, Meta)]
     if choices := [choice for choice in get_args(base) if isinstance(choice, str)]:
@@ -235,7 +241,7 @@ def _expected(annotation: Any) -> str:
 
 
 def _metavar(key: str, base: Any) -> str:
-    """What stands behind a flag in the help."""
+    """Return the placeholder for a flag's value in `--help`."""
     if key.endswith("_seconds"):
         return "SECONDS"
     return {int: "N", float: "N", Path: "PATH"}.get(base, "TEXT")

@@ -1,34 +1,34 @@
-"""Shows addresses without the credentials in them, in whatever text they stand.
+"""Masks credentials in URLs that appear anywhere in a text.
 
-Works on text rather than on known addresses, because libraries put the ones that they make of ours
-(signed, redirected) into their errors. Hides too much rather than too little.
+This searches text instead of replacing known URLs, because libraries put derived URLs (signed or
+redirected) into their errors. When in doubt, it masks too much.
 """
 
 import re
 
 HIDDEN = "(hidden)"
 
-# Up to the last @ before the path; or to the last one at all, when what stands behind the colon is
-# no port: a password whose / ? # nobody has escaped. Bounded, as anybody can have a long line
-# logged: the search would hold up the event loop for seconds.
+# Matches up to the last @ before the path. If the text after the colon is not a port, it is a
+# password with unescaped / ? or #, and the match extends to the last @. The length is bounded
+# because any client can get a long line logged, and the search could block the loop for seconds.
 _USER = re.compile(r"(?<=://)(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@")
 _PARAMETER = re.compile(
     r"([?&](?:[^\s=&]{0,40}(?:secret|passw|token|credential|signature|key)[^\s=&]{0,40}"
     r"|auth|pwd|sig)=)[^\s&#'\"]+",
     re.IGNORECASE,
 )
-# An address whose scheme was left out, as those of nodes have none.
+# Matches credentials in an address without a scheme, such as a node's host:port.
 _BARE_USER = re.compile(r"(?<![^\s'\",=])[^\s'\",=:/@]+:[^\s'\",]{1,256}@(?=[\w\[])")
 
 
 def without_credentials(text: str) -> str:
-    """Who one is, and parameters that sound like a secret, are hidden in all addresses."""
+    """Mask the user info and any secret-looking query parameters in all URLs in `text`."""
     if "://" not in text:
         return text
     return _PARAMETER.sub(rf"\g<1>{HIDDEN}", _USER.sub(f"{HIDDEN}@", text))
 
 
 def without_bare_credentials(text: str) -> str:
-    """As `without_credentials`, and `user:password@host` is hidden as well. For what an operator
-    has just typed; elsewhere it may be anything."""
+    """Mask like `without_credentials`, and also mask `user:password@host` without a scheme. Use
+    this only for operator input, because in other text that pattern may mean something else."""
     return _BARE_USER.sub(f"{HIDDEN}@", without_credentials(text))

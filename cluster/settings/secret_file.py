@@ -1,4 +1,4 @@
-"""Secrets that are files: Docker, Kubernetes and systemd hand them over like that."""
+"""Reads secrets from files, as Docker, Kubernetes and systemd provide them."""
 
 from __future__ import annotations
 
@@ -10,19 +10,22 @@ from .addresses import SettingsError
 
 
 def secret_of(path: Path, given: str | None, name: str) -> str:
-    """What the file holds, without the line break that editors and `openssl rand` leave at its end.
-    `given` is the secret itself, if the setting `name` has it, too. Raises SettingsError."""
+    """Return the secret in `path`, without trailing line breaks.
+
+    `given` is the value of the setting `name`, if that is also set; the two must be equal. Raises
+    SettingsError.
+    """
     try:
         secret = decode_secret(path.read_bytes()).rstrip("\r\n")
     except OSError as error:
         raise SettingsError(
             f"{name}_file = {str(path)!r} cannot be read ({error.strerror}): check the "
-            "path and who may read it"
+            "path and its permissions"
         ) from None
     except ValueError:
         raise SettingsError(
-            f"{name}_file = {str(path)!r} is not text: write e.g. what `openssl rand "
-            "-base64 32` prints"
+            f"{name}_file = {str(path)!r} is not text: fill it with e.g. the output of "
+            "`openssl rand -base64 32`"
         ) from None
     if not secret:
         raise SettingsError(f"{name}_file = {str(path)!r} is empty: write a secret into it")

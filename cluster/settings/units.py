@@ -1,4 +1,4 @@
-"""Values with a unit, such as 5min or 2GiB, in the unit that a setting's name ends with."""
+"""Converts values such as `5min` or `2GiB` to the unit at the end of a setting's name."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from quorate.wire.parsing.durations import parse_duration
 from quorate.wire.parsing.sizes import parse_size
 
-# How the value is read, and how much of that is one of the setting's units.
+# Maps a name's suffix to its parser and to the size of its unit, in seconds or bytes.
 _UNITS: dict[str, tuple[Callable[[str], float], float]] = {
     "seconds": (parse_duration, 1.0),
     "ms": (parse_duration, 0.001),
@@ -19,12 +19,12 @@ _UNITS: dict[str, tuple[Callable[[str], float], float]] = {
 
 
 def in_unit_of(key: str, text: str) -> str | float | int:
-    """The number that a text with a unit stands for; any other text as it is. Raises ValueError."""
+    """Convert text with a unit to a number; return other text unchanged. Raises ValueError."""
     unit = _UNITS.get(key.rpartition("_")[2])
     if unit is None or not text[-1:].isalpha() or text.lower().endswith(("nan", "inf", "infinity")):
         return text
     read, one = unit
-    if read is parse_size:  # 512MB are no whole number of MiB; rounded down, few would be none
+    if read is parse_size:  # Round up, so that a small size does not become 0 MiB.
         return math.ceil(read(text) / one)
-    number = round(read(text) / one, 6)  # 75ms are 75 thousandths, whatever floats make of it
+    number = round(read(text) / one, 6)  # Remove floating-point error, so that 75ms gives 75.
     return int(number) if number.is_integer() else number

@@ -1,6 +1,7 @@
-"""What a node knows of its own health: its event loop, its memory, its descriptors, its last words.
+"""Monitors a node's own health: event loop stalls, memory, file descriptors and recent log lines.
 
-Observes and tells. Decides nothing about jobs, and imports nothing of the product.
+`Vitals` combines the monitors. They only measure and report: the API decides whether to refuse
+work. This package imports nothing from the rest of Quorate.
 """
 
 from .vitals import Vitals

@@ -1,4 +1,4 @@
-"""File descriptors: how many there may be, and how many there are."""
+"""Reads and raises the process's file descriptor limit, and counts open descriptors."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from pathlib import Path
 
 try:
     import resource
-except ImportError:  # not everywhere: then nobody knows the limit
+except ImportError:  # On platforms without it, the limit is unknown.
     resource = None  # type: ignore[assignment]
 
 log = logging.getLogger("quorate.vitals")
 
-OWN = 128  # journal, snapshots, history, other nodes, what waits to be let in
+OWN = 128  # The node's own needs: journal, snapshots, history, peers and pending handshakes.
 
 
 def limit() -> int:
-    """How many this process may have; 0 when that is not limited, or nobody tells."""
+    """Return the soft limit on descriptors, or 0 if it is unlimited or unknown."""
     if resource is None:
         return 0
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -24,7 +24,7 @@ def limit() -> int:
 
 
 def raise_limit() -> None:
-    """The soft limit becomes the hard one: it is only there for programs of another time."""
+    """Raise the soft limit to the hard limit. The low default exists only for legacy programs."""
     if resource is None:
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -39,19 +39,20 @@ def raise_limit() -> None:
 
 
 def shortage(expected_connections: int) -> str | None:
-    """What is wrong with the limit, if so."""
-    may, needed = limit(), expected_connections + OWN
-    if not may or may >= needed:
+    """Return a warning if the limit is too low for the expected connections."""
+    allowed, needed = limit(), expected_connections + OWN
+    if not allowed or allowed >= needed:
         return None
     return (
-        f"this process may open {may} files and connections, {expected_connections} connections "
-        f"are expected (connections_expected) and the node itself needs some {OWN}: raise the "
-        f"limit to {needed} (ulimit -n, LimitNOFILE=) or lower the expectation"
+        f"this process may open {allowed} files and connections, but {expected_connections} "
+        "connections are expected (connections_expected) and the node itself needs about "
+        f"{OWN}: raise the limit to {needed} (ulimit -n, LimitNOFILE=) or lower "
+        "connections_expected"
     )
 
 
 def count() -> int:
-    """How many are open; it takes a look at each of them. 0 where nobody tells."""
+    """Count the open descriptors, in linear time. Return 0 if /proc is unavailable."""
     try:
         return sum(1 for _ in Path("/proc/self/fd").iterdir())
     except OSError:

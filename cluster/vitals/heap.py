@@ -1,9 +1,9 @@
-"""One heap for all threads of a node.
+"""Tunes and inspects glibc's allocator, so that all threads of a node share one heap.
 
-glibc gives each thread an arena of its own. What a start reads of the journal in a thread fills
-that arena, and when it is let go later the event loop, whose log grows in another, cannot have
-it: a node that was restarted kept up to 200 MiB more than one that was not. Threads here hold
-Python's lock or wait for a disk most of the time, so they do not get into each other's way.
+By default, glibc gives each thread its own arena. At start-up, a thread reads the journal into its
+arena, and the event loop cannot reuse that memory after it is freed. A restarted node thus kept up
+to 200 MiB more than others. The threads mostly hold the GIL or wait for the disk, so sharing an
+arena causes no contention.
 """
 
 from __future__ import annotations
@@ -25,9 +25,8 @@ class MallInfo(ctypes.Structure):
 
 
 def free_bytes() -> int:
-    """What the heap keeps of memory that nobody uses any more: the next who wants some gets it, and
-    the kernel does not know. It goes through all free pieces. 0 where the C library does not
-    tell."""
+    """Return the bytes that malloc has free for reuse but the kernel still counts as used. This
+    walks all free chunks. The result is 0 if the C library lacks `mallinfo2`."""
     try:
         mallinfo = ctypes.CDLL(None).mallinfo2
     except (OSError, AttributeError):
@@ -37,6 +36,6 @@ def free_bytes() -> int:
 
 
 def share_one_heap() -> None:
-    """Before there are threads. Does nothing where the C library is not glibc."""
+    """Limit glibc to one arena. Call this before starting threads. Other C libraries ignore it."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)

@@ -1,4 +1,4 @@
-"""One thing that can run out: said once when little is left, refused before nothing is."""
+"""Tracks the use of a limited resource against a warning threshold and a refusal threshold."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ log = logging.getLogger("quorate.vitals")
 
 WARN_SHARE = 0.8
 REFUSE_SHARE = 0.9
-BACK_SHARE = 0.05  # so far below it counts as over: no line per swing around the mark
+BACK_SHARE = 0.05  # Hysteresis: a condition clears only this far below its threshold.
 
 
 class Level:
-    """`limit` 0: there is none. Amounts are shown divided by `divisor`."""
+    """Tracks one resource, such as memory, and logs once when its use crosses a threshold.
+
+    A `limit` of 0 means unlimited. Messages show amounts divided by `divisor`.
+    """
 
     def __init__(self, what: str, divisor: int, limit: int, advice: str) -> None:
         self.limit = limit
@@ -24,7 +27,7 @@ class Level:
         self._advice = advice
 
     def note(self, used: int) -> None:
-        """What is used by now."""
+        """Record the current use, and update `is_warned` and `is_out`."""
         self.used = used
         if not self.limit:
             return
@@ -34,7 +37,7 @@ class Level:
             log.warning("%s: %s", self.sentence(), self._advice)
         elif share < WARN_SHARE - BACK_SHARE and self.is_warned:
             self.is_warned = False
-            log.info("enough again: %s", self.sentence())
+            log.info("usage is back to normal: %s", self.sentence())
         if share >= REFUSE_SHARE and not self.is_out:
             self.is_out = True
             log.error("%s: new work is refused", self.sentence())
@@ -43,10 +46,10 @@ class Level:
 
     @property
     def share(self) -> float:
-        """0.0 without a limit."""
+        """The fraction of the limit that is in use, or 0.0 without a limit."""
         return self.used / self.limit if self.limit else 0.0
 
     def sentence(self) -> str:
-        """How much is used of what."""
+        """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor
         return f"{used:,} of {limit:,} {self._what} are in use"

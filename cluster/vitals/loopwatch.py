@@ -1,9 +1,8 @@
-"""Notices an event loop that stands still: how late it gets to its timers, and where it is stuck.
+"""A watchdog for the event loop: it measures timer lag and logs where a blocked loop is stuck.
 
-The loop's side costs no timer of its own: it looks at one that fires anyway. The other side is a
-thread that sleeps until the loop would have been silent for too long, so it wakes about twice a
-second. Only a thread can see where a loop is that does not turn, and none can while a call keeps
-the interpreter lock.
+On the loop, it observes a timer that fires anyway. A watchdog thread sleeps until the loop would
+have been silent for too long, so it wakes about twice a second. Only another thread can capture the
+stack of a blocked loop, and even that fails while a call holds the GIL.
 """
 
 from __future__ import annotations
@@ -19,17 +18,20 @@ from .stacks import stack_line
 log = logging.getLogger("quorate.vitals")
 
 CHORES_S = 1.0
-FRESH_S = 1.0  # for so long a lateness explains what happens after it
-BUSY_S = 0.5  # the load is that of about so long
-FULL_SHARE = 0.3  # of a core: a loop gets no more where nodes and workers share theirs
-OVERSLEPT_SHARE = 0.5  # of `warn_ms`: by then the thread itself was kept from running
+FRESH_S = 1.0  # `stood_s` reports a stall for this long after it ends.
+BUSY_S = 0.5  # The load is averaged over about this period.
+# This share of a core counts as full load, as nodes often share cores with workers.
+FULL_SHARE = 0.3
+OVERSLEPT_SHARE = 0.5  # If the thread wakes late by this share of `warn_ms`, it was paused too.
 
 
 class LoopWatch:
-    """`observe_ms` gets every lateness. `warn_ms` 0: nothing is watched for; `exit_s` 0: a loop
-    that is stuck for good stays; else `on_stuck(why)` is called, once, from the thread.
+    """Detects and reports stalls of the event loop.
 
-    `chores` are small things that want to be done about once a second and not on the loop."""
+    `observe_ms` receives the lag of every timer. A stall of `warn_ms` is logged. After a stall of
+    `exit_s`, the watchdog thread calls `on_stuck(why)` once. A value of 0 disables either check.
+    The thread also calls `chores()` about once a second.
+    """
 
     def __init__(
         self,
@@ -58,13 +60,13 @@ class LoopWatch:
         self._beat_s = 0.0
         self._beat_cpu_s = 0.0
         # Written by the thread, read by the loop.
-        self._told_s = 0.0  # the beat after which a stall was told
-        # The loop's own.
-        self._late_s = 0.0  # the worst lateness that is still fresh
+        self._reported_beat_s = 0.0  # The last beat whose following stall was reported.
+        # Used only by the loop.
+        self._late_s = 0.0  # The worst lag within FRESH_S.
         self._late_at_s = 0.0
-        self._busy = 0.0  # the share of its time on the CPU
-        # The thread's own.
-        self._excused_s = 0.0  # before this the silence is not the loop's fault
+        self._busy = 0.0  # The share of time that the loop spends on the CPU.
+        # Used only by the thread.
+        self._excused_s = 0.0  # Silence before this time does not count as a stall.
         self._wakes_s = 0.0
 
     @property
@@ -72,13 +74,14 @@ class LoopWatch:
         return self._thread is not None
 
     def load(self) -> float:
-        """From 0 to 1: how near the loop has lately been to all that it can do."""
+        """Return the loop's recent load, from 0 (idle) to 1 (saturated)."""
         return min(self._busy / FULL_SHARE, 1.0)
 
     # -- life ------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """On the loop, once its timers fire. What was slow before is not looked at."""
+        """Start the watchdog. Call this on the loop, once its timers fire. Earlier lag is
+        ignored."""
         self._loop_thread = threading.get_ident()
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_clock = time.pthread_getcpuclockid(self._loop_thread)
@@ -88,7 +91,7 @@ class LoopWatch:
         self._thread.start()
 
     def stop(self) -> None:
-        """Before the timers end."""
+        """Stop the watchdog. Call this before the loop's timers stop."""
         self._ended.set()
         if self._thread is not None:
             self._thread.join()
@@ -96,11 +99,11 @@ class LoopWatch:
     # -- on the loop -----------------------------------------------------------------------------
 
     def on_timer(self, due_s: float) -> None:
-        """A timer fired now that was due at `due_s`."""
+        """Record that a timer due at `due_s` has just fired."""
         if self._thread is None:
             return
         now_s = self._clock()
-        # What was due before the start was late for what went on then.
+        # Lag from before the watchdog started does not count.
         late_s = max(now_s - max(due_s, self._started_s), 0.0)
         before_s, before_cpu_s = self._beat_s, self._beat_cpu_s
         self._beat_s, self._beat_cpu_s = now_s, time.thread_time()
@@ -110,18 +113,19 @@ class LoopWatch:
         self.longest_s = max(self.longest_s, late_s)
         if late_s > self._late_s or now_s - self._late_at_s > FRESH_S:
             self._late_s, self._late_at_s = late_s, now_s
-        if self._warn_s and late_s >= self._warn_s and self._told_s != before_s:
+        if self._warn_s and late_s >= self._warn_s and self._reported_beat_s != before_s:
             self.stalls_total += 1
             log.warning(
-                "the event loop stood still for %.2f s (%.2f s of it on the CPU) and nobody saw "
-                "where: one long call outside of Python, or the whole process was held up",
+                "the event loop stood still for %.2f s (%.2f s of it on the CPU) and no "
+                "stack was captured: either one long call outside of Python blocked it, "
+                "or the whole process was paused",
                 late_s,
                 worked_s,
             )
 
     def stood_s(self) -> float:
-        """How long the loop has just stood still. What waited for it may be dealt with before its
-        timers are, so those need not have told yet."""
+        """Return the length of the current or most recent stall. I/O callbacks may run before
+        timers after a stall, so this also counts the time since the last timer."""
         if self._thread is None:
             return 0.0
         now_s = self._clock()
@@ -137,7 +141,7 @@ class LoopWatch:
             pause_s = self.look(self._clock())
 
     def look(self, now_s: float) -> float:
-        """One look; how long to sleep until the next."""
+        """Run one check, and return the seconds to sleep until the next."""
         if now_s - self._chores_at >= CHORES_S:
             self._chores_at = now_s
             self._chores()
@@ -147,19 +151,19 @@ class LoopWatch:
 
     def _watch(self, now_s: float) -> float:
         beat_s = self._beat_s
-        is_told = self._told_s == beat_s
+        is_reported = self._reported_beat_s == beat_s
         overslept_s = now_s - self._wakes_s
         if overslept_s > self._warn_s * OVERSLEPT_SHARE:
-            # Both were kept from running: the loop gets its time again. Once it is known to be
-            # stuck, only what this thread has missed is not counted.
-            self._excused_s = self._since(beat_s) + overslept_s if is_told else now_s
+            # The whole process was paused, so restart the measurement. If the loop is already known
+            # to be stuck, subtract only the time that this thread missed.
+            self._excused_s = self._since(beat_s) + overslept_s if is_reported else now_s
         stood_s = now_s - self._since(beat_s)
         if stood_s < self._warn_s:
             return self._warn_s - stood_s
-        if not is_told:
-            self._told_s = beat_s
+        if not is_reported:
+            self._reported_beat_s = beat_s
             self.stalls_total += 1
-            log.warning("%s", self._sentence(now_s - beat_s))
+            log.warning("%s", self._describe_stall(now_s - beat_s))
         if self._exit_s and stood_s >= self._exit_s:
             self._give_up(now_s - beat_s)
         return min(self._warn_s, CHORES_S)
@@ -167,7 +171,7 @@ class LoopWatch:
     def _since(self, beat_s: float) -> float:
         return max(beat_s, self._excused_s)
 
-    def _sentence(self, stood_s: float) -> str:
+    def _describe_stall(self, stood_s: float) -> str:
         frame = sys._current_frames().get(self._loop_thread)
         return (
             f"the event loop has stood still for {stood_s:.2f} s{self._on_cpu()}: "
@@ -183,4 +187,4 @@ class LoopWatch:
     def _give_up(self, stood_s: float) -> None:
         self._exit_s = 0.0
         assert self._on_stuck is not None
-        self._on_stuck(self._sentence(stood_s))
+        self._on_stuck(self._describe_stall(stood_s))

@@ -1,7 +1,7 @@
-"""How much memory this process may take and takes, as the kernel counts it.
+"""Reads this process's memory limit and memory use, as the kernel counts them.
 
-In a container the kernel ends a process when the whole container has used up its limit, with forked
-snapshot writers; so there the container's own figure counts.
+In a container, the kernel kills a process when the whole container, including forked snapshot
+writers, reaches its limit. The cgroup's usage is therefore used there.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from pathlib import Path
 CGROUPS = Path("/sys/fs/cgroup")
 PROC = Path("/proc/self")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-NO_LIMIT_BYTES = 1 << 60  # the first version's way to say that there is none
+NO_LIMIT_BYTES = 1 << 60  # cgroup v1 reports a huge number when there is no limit.
 
 
 @dataclass(frozen=True)
 class Bound:
-    """A limit in bytes, 0 for none, and where it comes from. `usage` names the file and the line
-    that tells what counts against it; without one it is this process's resident memory."""
+    """A memory limit in bytes (0 for none) and its source. `usage` names the file and the key that
+    report the use; if it is None, this process's resident memory counts."""
 
     limit: int = 0
     source: str = "none"
@@ -28,7 +28,7 @@ class Bound:
 
 
 def bound_of(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> Bound:
-    """What the setting says, or the tightest limit of the control groups around this process."""
+    """Return the configured limit, or else the tightest limit of this process's cgroups."""
     if setting_mb:
         return Bound(setting_mb << 20, "memory_limit_mb")
     found = [bound for bound in _of_groups(proc, cgroups) if 0 < bound.limit < NO_LIMIT_BYTES]
@@ -48,7 +48,7 @@ def _of_groups(proc: Path, cgroups: Path) -> Iterator[Bound]:
 
 
 def _upwards(root: Path, path: str) -> Iterator[Path]:
-    """The group and those above it; in a container the own one may be mounted as the root."""
+    """Yield a cgroup's folder and its ancestors. In a container, the cgroup may be the root."""
     folder = root / path.strip("/")
     while folder != root and root in folder.parents:
         yield folder
@@ -57,12 +57,13 @@ def _upwards(root: Path, path: str) -> Iterator[Path]:
 
 
 def _anon(folder: Path, name: str) -> tuple[Path, str]:
-    """The page cache does not count: it is given back before anybody is ended."""
+    """Return where to read anonymous memory. Page cache is excluded because the kernel reclaims
+    it."""
     return folder / "memory.stat", name
 
 
 def used_bytes(bound: Bound) -> int:
-    """What counts against the bound now."""
+    """Return the bytes that currently count against the limit."""
     if bound.usage is not None:
         path, name = bound.usage
         for line in _text(path).splitlines():
@@ -73,7 +74,7 @@ def used_bytes(bound: Bound) -> int:
 
 
 def rss_bytes(proc: Path = PROC) -> int:
-    """Resident memory of this process; 0 where nobody tells."""
+    """Return the resident memory of this process, or 0 if /proc is unavailable."""
     fields = _text(proc / "statm").split()
     return int(fields[1]) * PAGE_BYTES if len(fields) > 1 else 0
 

@@ -1,5 +1,8 @@
-"""A thread that calculates takes the interpreter from the loop for 5 ms at a time, whenever that
-lets go of it for a socket. One that rests after each millisecond holds up nobody."""
+"""Throttles CPU-bound threads so that they do not delay the event loop.
+
+Whenever the loop releases the GIL for a socket call, a computing thread can keep it for up to 5 ms.
+A thread that sleeps after each millisecond of work avoids that delay.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +13,18 @@ from typing import TypeVar
 T = TypeVar("T")
 
 WORK_S, REST_S = 0.001, 0.01
-RESTS_MAX = 120  # then whoever waits for the result has waited enough
+RESTS_MAX = 120  # After this many sleeps, the computation runs at full speed.
 
 
 class Pace:
-    """For one calculation, in a thread. `load` tells how busy the loop is, from 0 to 1."""
+    """Throttles one computation in a thread. `load()` returns the loop's load, from 0 to 1."""
 
     def __init__(self, load: Callable[[], float]) -> None:
         self._load = load
         self._rests_left = RESTS_MAX
 
     def of(self, items: Iterable[T]) -> Iterator[T]:
-        """The same, with rests between them."""
+        """Yield the items, sleeping between them in proportion to the loop's load."""
         until_s = time.monotonic() + WORK_S
         for item in items:
             yield item

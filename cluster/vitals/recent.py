@@ -1,4 +1,4 @@
-"""The last lines of the node's log, kept in memory for whoever asks when something went wrong."""
+"""Keeps the node's most recent log lines in memory, for diagnostics."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import logging
 from collections import deque
 
 LINES_MAX = 1_000
-LINE_CHARACTERS_MAX = 2_000  # a traceback may be longer; its end says what it was
+LINE_CHARACTERS_MAX = 2_000  # Longer lines lose their middle, as a traceback ends with the error.
 
 
 class RecentLines(logging.Handler):
-    """A bounded ring of formatted lines: what the log's level lets through, and no more.
+    """A logging handler that keeps formatted lines in a ring buffer.
 
-    A program that configures no logging gets warnings on stderr all the same, as from any library:
-    Python gives them to its last resort only where there is no handler at all, and this is one."""
+    Python prints warnings to stderr only if no handler is installed. This handler therefore
+    forwards them to `logging.lastResort` when the program has not configured logging.
+    """
 
     def __init__(self, lines_max: int = LINES_MAX) -> None:
         super().__init__()
@@ -23,7 +24,7 @@ class RecentLines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             line = self.format(record)
-        except Exception:  # as handlers of `logging` do: a bad log line must hurt nobody
+        except Exception:  # As in all logging handlers, a bad log call must not raise.
             self.handleError(record)
             return
         if len(line) > LINE_CHARACTERS_MAX:
@@ -35,7 +36,8 @@ class RecentLines(logging.Handler):
             last.handle(record)
 
     def _is_alone(self, name: str) -> bool:
-        """Whether nobody else hears this logger. Of several nodes in a process one speaks."""
+        """Return whether the logger has only `RecentLines` handlers and this one is the first, so
+        that several nodes in one process print a warning only once."""
         logger: logging.Logger | None = logging.getLogger(name)
         found: list[logging.Handler] = []
         while logger is not None:
@@ -44,5 +46,5 @@ class RecentLines(logging.Handler):
         return found[:1] == [self] and all(isinstance(one, RecentLines) for one in found)
 
     def lines(self) -> list[str]:
-        """Oldest first."""
+        """Return the buffered lines, oldest first."""
         return list(self._lines)

@@ -1,4 +1,4 @@
-"""Stacks as text: of threads in one line each, of tasks as far as asyncio knows them."""
+"""Formats the stacks of threads and asyncio tasks as single lines, for diagnostics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import PurePath
 from types import FrameType
 
 FRAMES_MAX = 30
-PARTS_SHOWN = 3  # of a file's path: enough to find it, nothing about the machine
+PARTS_SHOWN = 3  # Trailing path components shown: enough to find a file without exposing the host.
 TASKS_MAX = 2_000
 
 
@@ -38,7 +38,8 @@ def thread_stacks() -> list[str]:
 
 
 def task_stacks() -> tuple[int, list[str]]:
-    """How many tasks the running loop has, and where each stands; like ones share a line."""
+    """Return the number of tasks on the running loop and their stacks. Equal stacks share a
+    line."""
     tasks = asyncio.all_tasks()
     counts: dict[str, int] = {}
     for line in map(_task_line, list(tasks)[:TASKS_MAX]):
@@ -54,7 +55,7 @@ def _task_line(task: asyncio.Task[object]) -> str:
 
 
 def _awaiting(coroutine: object) -> Iterator[str]:
-    """The chain of coroutines from the outermost to what is waited for, outermost first."""
+    """Yield the location of each coroutine in an await chain, outermost first."""
     for _ in range(FRAMES_MAX):
         frame = getattr(coroutine, "cr_frame", None)
         if frame is None:

@@ -1,4 +1,4 @@
-"""All that a node observes of itself, in one place: with a life, and with figures."""
+"""The `Vitals` class, which combines a node's health monitors and exports their metrics."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from .recent import RecentLines
 
 LOGGERS = "quorate"
 ENOUGH_LEFT_SHARE = 0.8
-LAST_SHARE = 0.97  # up to here there is room for those who have taken little
-LARGE_BYTES = 64 << 10  # requests below are not worth a look
-# Of a request's size: what it takes until it is answered, and what stays.
+LAST_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
+LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
+# Memory that a request needs, as multiples of its size: while it is handled, and afterwards.
 WORK_FACTOR, KEPT_FACTOR = 6, 2
-QUEUE_JOB_BYTES = 512  # a queue of the smallest jobs takes half of the memory
-LOOK_SHARE = 0.01  # of the limit: taken in so much, a node does not wait for the next second
-LOOK_FACTOR = 50  # at most a fiftieth of the time goes into looking through the heap
+QUEUE_JOB_BYTES = 512  # At this rate, a full queue of the smallest jobs takes half of the memory.
+LOOK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
+LOOK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
 class Vitals:
-    """Observes nothing until it is started."""
+    """Monitors a node's memory, file descriptors and event loop, once it is started."""
 
     def __init__(
         self,
@@ -36,14 +36,15 @@ class Vitals:
         memory_limit_mb: int = 0,
     ) -> None:
         self.recent = RecentLines()
-        self.queues: Callable[[], dict[str, int]] = dict  # what waits where, by name
+        self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
         self._jobs_when_out: int | None = None
         self._bound = memory.bound_of(memory_limit_mb)
         self.memory = Level(
-            "MiB of memory", 1 << 20, self._bound.limit, "add memory or take in fewer jobs"
+            "MiB of memory", 1 << 20, self._bound.limit, "add memory or submit fewer jobs"
         )
-        self._free, self._free_until_s = 0, 0.0  # of the heap
-        # Bytes of large requests: now, since the last look, and since the last one at the heap.
+        self._free, self._free_until_s = 0, 0.0  # Free heap bytes, and when to measure again.
+        # Bytes of large requests: in flight, since the last memory check, and since the last heap
+        # walk.
         self._taking = self._taken = self._filled = 0
         self.files = Level(
             "file descriptors", 1, descriptors.limit(), "raise the limit (ulimit -n)"
@@ -54,7 +55,7 @@ class Vitals:
         logging.getLogger(LOGGERS).addHandler(self.recent)
 
     def watch(self) -> None:
-        """Once the loop's timers fire."""
+        """Start the event loop watchdog. Call this once the loop's timers fire."""
         self.loop.start()
 
     def stop(self) -> None:
@@ -62,15 +63,15 @@ class Vitals:
         logging.getLogger(LOGGERS).removeHandler(self.recent)
 
     def opened(self, number: int) -> bool:
-        """A connection got this descriptor; False when there are too few left for it. All below it
-        are taken, for the lowest free one is given: so nobody has to count."""
+        """Record a new connection's descriptor, and return False if too few are left to accept it.
+        The kernel assigns the lowest free number, so the number shows how many are in use."""
         files = self.files
         if number + 1 > files.used or not files.is_warned:
             files.note(number + 1)
         return not files.is_out
 
     def look(self) -> None:
-        """What nobody tells has to be looked at, once a second, from any thread."""
+        """Measure memory and descriptor use. Called about once a second, from any thread."""
         used = memory.used_bytes(self._bound)
         if used < WARN_SHARE * self._bound.limit:
             self._free = 0
@@ -85,13 +86,14 @@ class Vitals:
 
     @property
     def queue_jobs_max(self) -> int:
-        """How many jobs a queue may have for the sake of the others, where nobody says more."""
+        """The default limit on jobs per queue, which keeps one queue from using all memory."""
         return self.memory.limit // QUEUE_JOB_BYTES or sys.maxsize
 
     @contextmanager
     def taking_in(self, size: int) -> Iterator[str | None]:
-        """While a request with so many bytes is read and dealt with; gives why there is no room for
-        it, if so. What others take in is known before the kernel counts it."""
+        """Reserve memory while a request of `size` bytes is handled. Yields None, or the reason
+        to refuse the request. Reservations count concurrent requests before the kernel sees
+        their use."""
         if size < LARGE_BYTES or not self.memory.limit:
             yield None
             return
@@ -99,7 +101,8 @@ class Vitals:
         if self.memory.used + needed > self.memory.limit:
             yield (
                 f"{self.memory.sentence()}, and a request of {size >> 10:,} KiB needs "
-                f"{WORK_FACTOR} times as much until it is answered, beside others"
+                f"{WORK_FACTOR} times as much until it is answered, in addition to other "
+                "requests"
             )
             return
         self._taking += size
@@ -113,8 +116,8 @@ class Vitals:
                 self.look()
 
     def refusal(self, live_jobs: int) -> str | None:
-        """Why no new work is taken, if so. Memory that jobs have left stays with the process, so
-        it is not for lack of memory that it is refused once a good part of them has gone."""
+        """Return the reason to refuse new work, or None. The process keeps the memory of finished
+        jobs for reuse, so work is accepted again once a fifth of the live jobs have finished."""
         if not self.memory.is_out:
             self._jobs_when_out = None
             return None
@@ -126,11 +129,11 @@ class Vitals:
         return self.memory.sentence()
 
     def warnings(self) -> list[str]:
-        """What an operator should know, one sentence each."""
+        """Return one sentence for each resource that is running low."""
         return [level.sentence() for level in (self.memory, self.files) if level.is_warned]
 
     def gauges(self) -> dict[str, float]:
-        """For `/metrics`. Descriptors and resident memory are what every process tells there."""
+        """Return gauges for `/metrics`. The standard process metrics cover descriptors and RSS."""
         return {
             "quorate_loop_stalls": self.loop.stalls_total,
             "quorate_loop_longest_stall_seconds": self.loop.longest_s,
@@ -139,7 +142,7 @@ class Vitals:
         }
 
     def facts(self) -> dict[str, object]:
-        """For a page that only people read."""
+        """Return resource figures for the diagnostics page."""
         return {
             "memory_used_bytes": memory.used_bytes(self._bound),
             "memory_limit_bytes": self._bound.limit,

@@ -239,7 +239,7 @@ def test_a_new_file_system_counts_as_an_empty_folder(tmp_path: Path) -> None:
         (["--log", "x", "--to-time", ""], "cannot read ''"),
         (["--log", "x", "--to-time", "yesterday"], "cannot read 'yesterday'"),
         (["--log", "x", "--to-time", "2026-11-21T15:00:00"], "needs a zone"),
-        (["--skip-ids", "-1"], "count from 0"),
+        (["--skip-ids", "-1"], "must not be negative"),
         (["--fence-above", str(1 << 53)], "takes a lock's fencing token"),
         (["--fence-above", "7", "--", *FLAGS, "--feature-level-max", "11"], "needs feature level"),
         (["--", "--bogus", "1"], "bogus"),

@@ -53,5 +53,5 @@ def test_an_entry_that_cannot_be_tried_is_no_gap(
         raise MemoryError("no room")
 
     monkeypatch.setattr(replay_check, "apply", fail)
-    with pytest.raises(BackupError, match=r"cannot be tried: .*no room"):
+    with pytest.raises(BackupError, match=r"cannot be checked: .*no room"):
         follows(replayed(2), encode_batch(batches(3)[-1]), 0)

@@ -62,14 +62,14 @@ def test_a_lone_job_takes_no_more_turns_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: Counter[str] = Counter()
-    say = disk.DiskThread._say
+    say = disk.DiskThread._call_on_loop
 
     def counted(thread: disk.DiskThread, function: Any, *arguments: object) -> None:
         told["turns"] += 1
         say(thread, function, *arguments)
 
-    monkeypatch.setattr(disk.DiskThread, "_say", counted)
-    monkeypatch.setattr(disk, "PATIENCE_S", 3_600)  # the disk of a busy machine is slow
+    monkeypatch.setattr(disk.DiskThread, "_call_on_loop", counted)
+    monkeypatch.setattr(disk, "BLOCKING_WAIT_S", 3_600)  # the disk of a busy machine is slow
     monkeypatch.setattr(announcer, "ANNOUNCE_AFTER_S", 0.05)  # so is the worker
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch), told))
     print(measured)
@@ -95,7 +95,7 @@ async def measure_steps(folder: Path) -> tuple[dict[str, float], dict[str, Any]]
 def test_a_lone_job_takes_no_more_instructions_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk, "PATIENCE_S", 3_600)
+    monkeypatch.setattr(disk, "BLOCKING_WAIT_S", 3_600)
     measured, where = asyncio.run(measure_steps(tmp_path))
     print(measured)
     grown = overruns(measured, LONE_STEPS)

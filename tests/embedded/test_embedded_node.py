@@ -57,7 +57,7 @@ async def test_what_breaks_while_a_broken_node_closes_is_not_its_programs_end(
         monkeypatch.setattr(node.history, "close", close_badly)
         node.raft.consensus._fail("the disk is gone")
         assert await node.ended() == "the disk is gone"
-    assert "did not close well" in caplog.text
+    assert "did not shut down cleanly" in caplog.text
 
 
 async def test_a_node_that_is_asked_to_stop_has_no_failure(tmp_path: Path) -> None:

@@ -112,7 +112,9 @@ async def test_without_an_encryption_key_a_reference_is_a_text() -> None:
             return value
 
         await app.client.upgrade()
-        with pytest.raises(QuorateError, match="encryption_key_file, made with `openssl rand"):
+        with pytest.raises(
+            QuorateError, match="generate one with `openssl rand.* encryption_key_file"
+        ):
             await app.client.secrets.set("stripe", "12345678")
         async with Worker(app):
             assert await (await back.submit("secret://stripe")).result(60) == "secret://stripe"

@@ -139,7 +139,7 @@ def test_peers_may_name_this_node_and_repeat_themselves() -> None:
 @pytest.mark.parametrize(
     ("argv", "parts"),
     [
-        (["--backup-store", "bucket"], ["backup_store", "'bucket' is no address", "s3://"]),
+        (["--backup-store", "bucket"], ["backup_store", "'bucket' is not a URL", "s3://"]),
         (["--backup-store", "s3://bucket"], ["backup_store", "needs backup_folder"]),
         (["--heartbeat-ms", "soon"], ["heartbeat_ms = 'soon' (--heartbeat-ms)", "whole number"]),
         (["--join"], ["join", "peers is empty"]),
@@ -261,7 +261,7 @@ def test_a_secret_may_come_from_a_file(tmp_path: Path) -> None:
 def test_an_encryption_key_is_one() -> None:
     assert load("--encryption-key", f"{'ab' * 32}\n{'CD' * 32}").encryption_key
     for wrong in ("", "secret", "ab" * 31, "xy" * 32):
-        assert "what `openssl rand -hex 32` prints" in refusal("--encryption-key", wrong)
+        assert "generate a key with `openssl rand -hex 32`" in refusal("--encryption-key", wrong)
 
 
 def test_whatever_sounds_like_a_secret_is_one() -> None:
@@ -287,7 +287,7 @@ def test_with_a_secret_any_address_may_be_used() -> None:
     settings = load("--http", "0.0.0.0:8000", "--listen", "[::]:7001", "--cluster-secret", SECRET)
     assert settings.http == "0.0.0.0:8000"
     (line,) = settings.warnings()
-    assert line.startswith("http = '0.0.0.0:8000': whoever reaches this port")
+    assert line.startswith("http = '0.0.0.0:8000': anyone who reaches this port")
     assert not msgspec.structs.replace(settings, access_key_file=Path("key")).warnings()
 
 

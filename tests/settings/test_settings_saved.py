@@ -63,7 +63,7 @@ def test_a_folder_whose_name_has_quotes_is_still_found(
 def test_a_comment_is_no_part_of_a_folder(tmp_path: Path) -> None:
     """`docker run --env-file` knows comments only at the beginning of a line."""
     line = refusal(QUORATE_DATA="data/n1 # the fast disk")
-    assert "data = 'data/n1 # the fast disk' (QUORATE_DATA) has a comment" in line
+    assert "data = 'data/n1 # the fast disk' (QUORATE_DATA) ends with a comment" in line
     odd = tmp_path / "c #1"
     odd.mkdir()
     assert load(QUORATE_DATA=str(odd)).data == odd

@@ -99,7 +99,7 @@ def test_who_was_paused_as_a_whole_is_not_told_to_be_stuck(
     assert (caplog.records, watched.stuck) == ([], [])
     watched.turn(late_s=60.0)
     (line,) = [record.getMessage() for record in caplog.records]
-    assert "stood still for 60.00 s" in line and "nobody saw where" in line
+    assert "stood still for 60.00 s" in line and "no stack was captured" in line
     assert watched.watch.stalls_total == 1
     assert watched.watch.longest_s == 60.0
 

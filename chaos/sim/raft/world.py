@@ -214,7 +214,7 @@ class World(Chronicle):
     def has_ordered(self, message: str) -> bool:
         """Whether the product may log this as an error."""
         phrases = ORDERED + (ORDERED_BY_DAMAGE if self.has_damage else ())
-        phrases += ("the machine raised",) if self.users.poisoned else ()
+        phrases += ("the state machine raised",) if self.users.poisoned else ()
         return any(phrase in message for phrase in phrases)
 
     def open_storage(self, node_id: str) -> MemoryStorage:

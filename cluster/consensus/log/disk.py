@@ -1,13 +1,12 @@
-"""The thread that writes the journal's files: gather, write, fdatasync, report.
+"""The thread that writes and syncs the journal's files, with group commit.
 
-While one batch is on its way to the disk the next one gathers, so an idle disk adds no delay
-and a busy one shares each fsync (group commit). It knows nothing of terms or guards. A full disk
-makes it wait and try again; any other error is final: after a failed fsync the page cache may lie,
-so nothing is ever retried.
+The next batch accumulates while one is being written, so an idle disk adds no delay and a busy disk
+shares each fsync. On a full disk the thread waits and retries. Any other error is fatal, because
+the page cache cannot be trusted after a failed fsync.
 
-For a small batch the loop waits a moment while the disk is idle and fast: its turn goes on with the
-answer, which would otherwise cost another one. It never writes by itself. A disk that hangs would
-hold up all of the node, and whoever has asked it for something.
+For a small batch on an idle, fast disk, the event loop waits briefly for the result, which saves a
+loop iteration. The loop never writes by itself, because a hung disk would then block the whole
+node.
 """
 
 from __future__ import annotations
@@ -24,18 +23,19 @@ from .segments import Batch, DiskFullError, SegmentFiles
 
 TIDY_EVERY_S = 0.05
 SMALL_BYTES = 4_096
-PATIENCE_S = 0.001
-DISTRUST = 100  # times as long nobody waits again: so the loop loses a hundredth of its time
+BLOCKING_WAIT_S = 0.001
+# After a timeout, skip waiting for this many timeouts, so the loop loses at most 1 %.
+BACKOFF_FACTOR = 100
 
-Report = tuple[Batch, float, int, int]  # the last that is durable, seconds, fsyncs, bytes written
+Report = tuple[Batch, float, int, int]  # Last durable batch, seconds, fsyncs, bytes written.
 
 
 class Disk(Protocol):
-    """What the journal asks of a disk; the simulation brings its own."""
+    """The disk interface that `Journal` uses. Simulations implement it too."""
 
     @property
     def is_full(self) -> bool:
-        """There is no space beyond what is already taken: nothing large should be written."""
+        """True if only preallocated space is left, so nothing large should be written."""
 
     def write(self, batch: Batch) -> None: ...
     def delete_before(self, index: int) -> None: ...
@@ -44,7 +44,7 @@ class Disk(Protocol):
 
 
 class GroupCommit:
-    """The steps of the disk thread without the thread: also what a simulated disk runs."""
+    """The steps of a group commit, shared by `DiskThread` and simulated disks."""
 
     def __init__(self, files: SegmentFiles) -> None:
         self.files = files
@@ -56,7 +56,8 @@ class GroupCommit:
         self._last = batch
 
     def write(self) -> bool:
-        """False when the disk is full: try again later."""
+        """Write the gathered batches. Return False if the disk is full; the caller retries
+        later."""
         try:
             self.files.write()
         except DiskFullError:
@@ -65,7 +66,7 @@ class GroupCommit:
         return True
 
     def sync(self) -> Batch | None:
-        """The last batch that is durable now and was not before."""
+        """Write and sync. Return the last batch that became durable, or None."""
         if not self.write() or self._last is None:
             return None
         self.files.sync()
@@ -73,7 +74,7 @@ class GroupCommit:
         return last
 
     def reserve(self) -> None:
-        """Sees to it that the next file will have room, or notices that it will not."""
+        """Preallocate the next segment file, and update `is_full`."""
         try:
             self.files.reserve()
         except DiskFullError:
@@ -82,7 +83,7 @@ class GroupCommit:
             self.is_full = self.files.has_gathered
 
     def tidy(self) -> None:
-        """What does not have to be done at once."""
+        """Do deferred housekeeping: preallocate space and update the durability mark."""
         self.reserve()
         self.files.note_durable()
 
@@ -92,8 +93,8 @@ def is_small(batch: Batch) -> bool:
 
 
 class DiskThread:
-    """Runs GroupCommit in its own thread. `on_durable` is called on the loop: within `write` if the
-    answer came while that waited, else in a later turn."""
+    """Runs `GroupCommit` in its own thread. `on_durable` is called on the event loop: inside
+    `write` if the write finished during the brief wait, and otherwise in a later iteration."""
 
     def __init__(
         self,
@@ -112,9 +113,10 @@ class DiskThread:
         self._thread = threading.Thread(target=self._run, name="quorate-journal", daemon=True)
         self._abandoned = False
         self._ended = Future[None]()
-        self._owed: Batch | None = None  # the last one that the loop has not heard of
-        self._is_awaited = False  # the loop stands still until the next report
-        self._patient_from = 0.0  # the disk was slow before
+        self._unreported: Batch | None = None  # The last batch that is not yet reported durable.
+        self._is_awaited = False  # True while the loop blocks for the next report.
+        # The loop does not wait before this time, because the disk was slow.
+        self._no_wait_before = 0.0
         self._tidied = time.perf_counter()
         self._is_tidy = False
         self._thread.start()
@@ -124,9 +126,9 @@ class DiskThread:
         return self._commit.is_full
 
     def write(self, batch: Batch) -> None:
-        is_idle, self._owed = self._owed is None, batch
+        is_idle, self._unreported = self._unreported is None, batch
         may_wait = is_idle and is_small(batch) and not self._commit.is_full
-        if may_wait and time.perf_counter() >= self._patient_from:
+        if may_wait and time.perf_counter() >= self._no_wait_before:
             self._wait_for(batch)
         else:
             self._queue.put(batch)
@@ -135,22 +137,22 @@ class DiskThread:
         self._is_awaited = True
         self._queue.put(batch)
         try:
-            report = self._reports.get(timeout=PATIENCE_S)
+            report = self._reports.get(timeout=BLOCKING_WAIT_S)
         except queue.Empty:
-            self._patient_from = time.perf_counter() + DISTRUST * PATIENCE_S
+            self._no_wait_before = time.perf_counter() + BACKOFF_FACTOR * BLOCKING_WAIT_S
             self._is_awaited = False
-            self._hear()  # it may have come at this very moment, and then nobody is told
+            self._drain_reports()  # A report that arrived just now triggered no notification.
         else:
             self._is_awaited = False
-            self._take_in(report)
+            self._handle_report(report)
 
-    def _hear(self) -> None:
+    def _drain_reports(self) -> None:
         while not self._reports.empty():
-            self._take_in(self._reports.get_nowait())
+            self._handle_report(self._reports.get_nowait())
 
-    def _take_in(self, report: Report) -> None:
-        if report[0] is self._owed:
-            self._owed = None
+    def _handle_report(self, report: Report) -> None:
+        if report[0] is self._unreported:
+            self._unreported = None
         self._on_durable(*report)
 
     def delete_before(self, index: int) -> None:
@@ -160,13 +162,13 @@ class DiskThread:
         return self._files.size_bytes()
 
     def close(self) -> None:
-        """Finishes what was asked for, then ends the thread."""
+        """Finish all queued work, then end the thread."""
         self._queue.put(None)
         self._thread.join()
 
     def abandon(self) -> Future[None]:
-        """Ends the thread without writing what is still queued, as a crash would. Done when the
-        files are closed: a write that is under way goes on for as long as the disk wants."""
+        """End the thread without writing queued batches, as a crash would. The returned future
+        completes when the files are closed, which must wait for any write in progress."""
         self._abandoned = True
         self._queue.put(None)
         return self._ended
@@ -178,7 +180,7 @@ class DiskThread:
             while self._work():
                 pass
         except Exception as error:
-            self._say(self._on_error, f"the journal cannot be written: {error}")
+            self._call_on_loop(self._on_error, f"the journal cannot be written: {error}")
         finally:
             try:
                 self._files.close()
@@ -186,7 +188,7 @@ class DiskThread:
                 self._ended.set_result(None)
 
     def _work(self) -> bool:
-        """Takes everything that waits, in order; False at the end."""
+        """Process all queued tasks in order. Return False when the thread should end."""
         tasks = self._take()
         if self._abandoned:
             return False
@@ -206,7 +208,7 @@ class DiskThread:
         if started - self._tidied > TIDY_EVERY_S:
             self._commit.tidy()
             self._tidied = started
-            # Once more when nothing comes: only then is known what became of the last entries.
+            # Tidy once more when idle, to record whether the last entries were committed.
             self._is_tidy = not tasks and not self._commit.is_full
         return True
 
@@ -214,24 +216,25 @@ class DiskThread:
         files = self._files
         self._reports.put((last, seconds, files.fsyncs, files.bytes_written))
         if not self._is_awaited:
-            self._say(self._hear)
+            self._call_on_loop(self._drain_reports)
         if not files.has_spare:
-            self._commit.reserve()  # at once: the next group may need it
+            self._commit.reserve()  # The next write may need the spare file.
 
     def _take(self) -> list[Batch | int | None]:
-        """Waits for something to do; empty when an idle moment came first."""
+        """Wait for tasks and return them all, or return [] when housekeeping is due."""
         wait = None if self._is_tidy else TIDY_EVERY_S
         try:
             tasks = [self._queue.get(timeout=wait)]
         except queue.Empty:
             return []
         if wait is None:
-            self._tidied = time.perf_counter()  # not while somebody waits for the first answer
+            # Postpone housekeeping so that it does not delay this write.
+            self._tidied = time.perf_counter()
             self._is_tidy = False
         while not self._queue.empty():
             tasks.append(self._queue.get_nowait())
         return tasks
 
-    def _say(self, function: Callable[..., None], *arguments: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to tell
+    def _call_on_loop(self, function: Callable[..., None], *arguments: object) -> None:
+        with contextlib.suppress(RuntimeError):  # The event loop is closed.
             self._post(function, *arguments)

@@ -1,7 +1,7 @@
-"""Owns the data folder: one process at a time, and one node for its whole life.
+"""Locks and validates a node's data folder.
 
-A folder that belongs to another node is refused untouched. What else it says about itself, and
-about the cluster, is in `identity.py`.
+Only one process can use a folder at a time, and a folder belongs to one node permanently. Another
+node's folder is rejected without changes. `members/identity.py` defines the identity file.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 JOURNAL_FOLDER = "journal"
 SNAPSHOT_FOLDER = "snapshots"
-UNFINISHED_FILE = "unfinished"  # somebody is filling the folder, or was
-ENDING_S = 10.0  # afterwards a node ends beside a write that does not
-PARTED_FILE = "parted"  # says where the other members have something else
+UNFINISHED_FILE = "unfinished"  # Exists while a restore fills the folder, or if it was interrupted.
+ENDING_S = 10.0  # How long shutdown waits for a hung disk write.
+PARTED_FILE = "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
 
 
 class DataFolder:
-    """An opened folder; `close()` gives up the lock."""
+    """A node's data folder. `open()` takes its lock and `close()` releases it."""
 
     def __init__(self, storage: Storage, root: Path, node_id: str) -> None:
         self._storage = storage
@@ -43,10 +43,8 @@ class DataFolder:
         self._ended: Future[None] | None = None
 
     def open(self) -> Identity | None:
-        """Locks the folder and reads whose it is, None if it is new.
-
-        ConsensusStartError names folder and fix.
-        """
+        """Lock the folder and return its identity, or None if it is new. Raises
+        ConsensusStartError."""
         try:
             make_folders(self._storage, self.root)
             self._lock = self._storage.lock(self.root / LOCK_FILE)
@@ -69,7 +67,7 @@ class DataFolder:
             raise
 
     def begin_filling(self) -> None:
-        """Nothing starts from the folder until `end_filling`, whatever is in it."""
+        """Mark the folder as unfinished, so that no node starts from it before `end_filling`."""
         write_file(self._storage, self.root / UNFINISHED_FILE, b"")
 
     def end_filling(self) -> None:
@@ -84,8 +82,8 @@ class DataFolder:
             )
 
     def part(self, why: str) -> None:
-        """Nothing starts from the folder until somebody has decided: what the others lack may be
-        nowhere else any more."""
+        """Mark the folder as diverged, so that no node starts from it until an operator decides. It
+        may hold the only copy of some acknowledged jobs."""
         try:
             write_file(self._storage, self.root / PARTED_FILE, why.encode())
         except OSError as error:
@@ -96,18 +94,20 @@ class DataFolder:
         if self._storage.exists(path):
             why = self._storage.read(path).decode(errors="replace")
             raise ConsensusStartError(
-                f"{self.root} has acknowledged jobs that other members have lost ({why}): one of "
-                "them came back with an old copy of its data. Nothing is changed here until you "
-                f"decide. To give these jobs up: `mv {self.root} {self.root}.parted`, and let the "
-                f"node join anew. To save them: stop the other nodes, `rm {path}`, and start this "
-                "one for a backup. docs/run/runbooks.md, nodes that parted, has each step"
+                f"{self.root} has acknowledged jobs that other members have lost ({why}), "
+                "because one of them restarted from an old copy of its data. This folder "
+                "stays unchanged until you decide. To discard these jobs: `mv "
+                f"{self.root} {self.root}.parted`, and add the node to the cluster again. "
+                f"To save them: stop the other nodes, `rm {path}`, and start this node to "
+                "take a backup. For each step, see docs/run/runbooks.md, nodes that "
+                "parted"
             )
 
     def check_content(self, found: Recovered, snapshot: SnapshotFile | None) -> None:
-        """ConsensusStartError if what an earlier start has made durable is gone."""
+        """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""
         if self._is_signed():
             if not found.segments:
-                # Entries, term and vote are gone: not a state to vote from.
+                # The term and vote are lost, so this node could vote twice.
                 raise ConsensusStartError(
                     f"journal {self.journal} is empty, but {self.root} was in use; {FIX}"
                 )
@@ -118,9 +118,10 @@ class DataFolder:
             )
 
     def prepare(self) -> None:
-        """Called once everything was found good; up to here nothing was changed.
+        """Create and sync the subfolders. This is the first change to the folder, after all checks.
 
-        What was found may be a killed process' last act, named but not durably so.
+        The sync matters because a killed process may have left directory entries that are not
+        durable.
         """
         for folder in (self.journal, self.snapshots):
             self._storage.make_folder(folder)
@@ -128,7 +129,7 @@ class DataFolder:
         self._storage.sync_folder(self.root)
 
     def sign(self, identity: Identity, files: SegmentFiles, opening: list[bytes]) -> None:
-        """Ends a first start: from now on this folder is this node's, and has a journal."""
+        """Complete a first start by creating the journal and writing the identity file."""
         if self._is_signed():
             return
         sync_path(self._storage, self.root)
@@ -146,7 +147,7 @@ class DataFolder:
         return self._storage.exists(self.root / IDENTITY_FILE)
 
     def close(self, ended: Future[None] | None = None) -> None:
-        """`ended`: only once the disk has let go of what is written here."""
+        """Release the lock. If `ended` is given, wait until the disk thread has completed it."""
         if ended is not None and not ended.done():
             self._ended = ended
             ended.add_done_callback(lambda _: self.close())
@@ -155,7 +156,7 @@ class DataFolder:
             self._lock = -1
 
     async def closed(self) -> None:
-        """Waits for that, but not for a disk that hangs."""
+        """Wait until a deferred `close` has finished, for at most ENDING_S."""
         if self._ended is not None:
             await asyncio.wait([asyncio.wrap_future(self._ended)], timeout=ENDING_S)
 

@@ -1,8 +1,8 @@
-"""The log as the engine sees it: a list in memory, mirrored to the disk in one ordered stream.
+"""The Raft log in memory, with every change mirrored to disk in one ordered stream.
 
-Every change gets a generation number; the disk reports generations back, and nothing that depends
-on a change may be said before its generation is durable. The engine can neither clear this journal
-nor compact it: both are steps of the snapshot code.
+Each change gets a generation number, and the disk reports which generation is durable. A message
+that depends on a change must not be sent before that. The engine may neither clear nor compact the
+journal; only the snapshot code does that.
 """
 
 from __future__ import annotations
@@ -31,15 +31,17 @@ NO_OP = b"\x01"  # the library's command type 1: applied by skipping
 
 
 def _kind_of(command: bytes | Spilled) -> bytes:
-    """The command, or the first byte of a spilled one, which is always for the machine."""
+    """Return bytes that start with the entry's type. Spilled entries are always of type COMMAND."""
     return b"\x00" if isinstance(command, Spilled) else command
 
 
 class Journal(LibraryJournal):  # type: ignore[misc]
-    """`_log[0]` is the point before the first entry; only its index and term are ever used.
+    """The Raft log, term and vote of one node, behind pysyncobj's journal interface.
 
-    The command of an old entry may be a `Spilled` (see `spilling`). `entry_at` and `entries` read
-    it back; ask `is_at_hand` first. The engine uses only the index and the term of an entry."""
+    `_log[0]` is a sentinel before the first entry; only its index and term are used. The command of
+    an old entry may be a `Spilled` (see `spilling.py`). `entry_at` and `entries` read it back, so
+    check `is_at_hand` first. The engine uses only an entry's index and term.
+    """
 
     def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
         self._keeps_hard_state = guards.on("b6_hard_state")
@@ -50,7 +52,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.read_ahead: ReadAhead | None = None
         self._spilled_index = 0  # No entry up to here is considered for spilling again.
         self._committed = max(applied_index, found.committed)
-        self._first_command = 0  # of this life: what stands before may be another one's beginning
+        # Index of the first state machine command. Earlier entries may be of another incarnation.
+        self._first_command = 0
         self._term, self._vote = found.term, found.vote
         self._hard_state = b"".join(records.hard_state(found.term, found.vote))
         self._disk: Disk | None = None
@@ -63,14 +66,15 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.durable_index = self.last_index
         self.hard_state_generation = 0
         self.log_bytes = sum(len(entry[0]) for entry in self._log)
-        self.added_bytes = 0  # since the start
+        self.added_bytes = 0  # Total since this node started.
         self.grown_bytes = sum(len(e[0]) for e in self._log if e[1] > applied_index)
 
     def attach(self, disk: Disk) -> None:
         self._disk = disk
 
     def watch(self, roster: Roster) -> None:
-        """From now on the roster follows this log; what a snapshot covers, it knows already."""
+        """Replay configurations after the snapshot into `roster`, and keep it updated from now
+        on."""
         self._roster = roster
         for held, index, _ in self._log[1:]:
             command = _kind_of(held)
@@ -106,15 +110,18 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return self._vote
 
     def getRaftCommitIndex(self) -> int:
-        """A8: never more than what was committed and durable here; the leader tells the rest."""
+        """Return the commit index, limited to this log's end. The leader supplies the rest (A8)."""
         return min(self._committed, self.last_index)
 
     def setRaftCommitIndex(self, raft_commit_index: int) -> None:
         self._committed = raft_commit_index
 
     def committed_here(self) -> int:
-        """Up to where entries are committed, and durable on this disk; 0 as long as nothing but
-        attempts to begin a life may be. For any thread."""
+        """Return the last index that is both committed and durable here. Any thread may call this.
+
+        The result is 0 until that includes a state machine command, because earlier entries can
+        still be replaced by those of another incarnation.
+        """
         committed = min(self._committed, self.durable_index)
         return committed if 0 < self._first_command <= committed else 0
 
@@ -168,7 +175,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.hard_state_generation = self.generation
 
     def reset(self, index: int, term: int) -> None:
-        """An installed snapshot replaces the whole log."""
+        """Discard the whole log, because an installed snapshot replaces it."""
         self._record(records.record(records.RESET, index, term))
         self._log = [(NO_OP, index, term)]
         self.last_index, self.last_term = index, term
@@ -192,7 +199,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         raise FatalError("the engine tried to compact the log")
 
     def _destroy(self) -> None:
-        """Files are closed by whoever opened the disk."""
+        """Do nothing. The owner of the disk closes the files."""
 
     # Lookups -------------------------------------------------------------------------------
 
@@ -201,21 +208,22 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return self._log[0][1]
 
     def term_at(self, index: int) -> int | None:
-        """None outside of what is held in memory."""
+        """Return the term of an entry, or None if the index is outside the in-memory log."""
         position = index - self._log[0][1]
         return self._log[position][2] if 0 <= position < len(self._log) else None
 
     @property
     def is_blank(self) -> bool:
-        """Whether it only holds attempts to begin a life (`incarnation.py`): nobody was promised
-        anything that stands here."""
+        """True if the log has only no-ops and configurations, and no committed incarnation id (see
+        `incarnation.py`). No acknowledged write depends on such a log."""
         if self._roster is not None and self._roster.life:
             return False
         commands = (_kind_of(entry[0]) for entry in self._log[1:])
         return all(command == NO_OP or command[:1] == CONFIG for command in commands)
 
     def holds(self, entry: Entry) -> bool:
-        """Of the point before the first entry only the term is known."""
+        """Return whether the log contains this entry. For the sentinel, only the term is
+        compared."""
         command, index, term = entry
         own = self.entry_at(index) if self.term_at(index) == term else None
         return own is not None and (index == self.first_index or own[0] == command)
@@ -235,7 +243,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return held
 
     def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
-        """The same without reading from disk: a command may be a `Spilled`."""
+        """Return entries like `entries`, but without disk reads, so a command may be a
+        `Spilled`."""
         position = first - self._log[0][1]
         size = 0
         for end in range(position, min(len(self._log), position + count_max)):
@@ -256,8 +265,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     # Spilling ------------------------------------------------------------------------------
 
     def is_at_hand(self, index: int) -> bool:
-        """Whether the entry can be had without waiting for the disk. If not, it is read in a
-        thread, and consensus is woken afterwards."""
+        """Return whether the entry is readable without waiting for the disk. If it is not, start
+        reading it in a thread, which wakes consensus afterwards."""
         command = self._log[index - self._log[0][1]][0]
         if type(command) is bytes or self.read_ahead is None:
             return True
@@ -283,8 +292,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return found[::-1]
 
     def note_spilled(self, entries: list[Entry], commands: list[Spilled]) -> None:
-        """The log may have been cut or trimmed meanwhile. Only an entry that is still the same
-        object is replaced."""
+        """Replace the entries' commands with their spilled copies. Entries that were truncated or
+        trimmed in the meantime are skipped."""
         for entry, command in zip(entries, commands, strict=True):
             position = entry[1] - self.first_index
             if 0 <= position < len(self._log) and self._log[position] is entry:
@@ -294,7 +303,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     # Durability ----------------------------------------------------------------------------
 
     def kick(self) -> None:
-        """Hands what has gathered to the disk."""
+        """Pass the changes recorded since the last call to the disk, as one batch."""
         if not self._parts:
             return
         batch = Batch(self.generation, self.last_index, self._parts, self._opening)
@@ -305,7 +314,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._disk.write(batch)
 
     def on_durable(self, finished: Batch) -> None:
-        """Everything up to `finished` is on the disk."""
+        """Record that all batches up to and including `finished` are on disk."""
         while self._in_flight:
             batch = self._in_flight.popleft()
             self.durable_generation = batch.generation
@@ -329,11 +338,13 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.generation += 1
 
     def opening(self) -> list[bytes]:
-        """What a file begins with that takes over from here."""
+        """Return the records that a new segment starts with: term, vote and the log's current
+        end."""
         return [self._hard_state, *records.record(records.BASE, self.last_index, self.last_term)]
 
     def _forget_durable_from(self, first: int) -> None:
-        """ABA: an earlier write of a removed index must not make its successor look durable."""
+        """Lower the durable index after a truncation. Otherwise an earlier write of a removed entry
+        would make its replacement look durable (the ABA problem)."""
         if not self._forgets_durable:
             return
         self.durable_index = min(self.durable_index, first - 1)

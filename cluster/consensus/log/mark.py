@@ -1,15 +1,12 @@
-"""How far the journal was durable and committed, noted beside it.
+"""The file `durable.mark`, which records how far the journal was durable and committed.
 
-The first tells a torn write from damage.
+The durable batch number distinguishes a torn write from corruption. An invalid batch at the end of
+the journal may be a write torn by power loss, which was never acknowledged. If its number is not
+above the mark, it was durable once, so it is corrupt. The mark is written afterwards, when idle,
+and is never synced on its own. A stale or lost mark only means that less corruption is detected.
 
-A batch at the end that does not check out may be a write that power loss has torn; then nobody was
-promised anything. If its number is not above the mark, it was durable once, and what is gone is
-damage. Written after the fact, in idle moments and never synced for its own sake: a mark that is
-behind, or lost, only means that less damage is noticed.
-
-The second tells a node that was restarted what others have been promised: a leader that has
-something else there has lost it. Only what was durable here counts, so no power loss can bring back
-an entry that was replaced before.
+The commit index lets a restarted node detect a leader that has lost committed entries. It covers
+only entries that were durable here, so a power loss cannot bring back a replaced entry below it.
 """
 
 from __future__ import annotations
@@ -22,12 +19,13 @@ from .storage import Open, Storage, is_full
 
 FILE = "durable.mark"
 SLOT = struct.Struct("<8sQI")  # magic, number of the last durable batch, crc
-MAGIC, COMMITTED = b"QRTMARK1", b"QRTCOMM1"  # earlier releases neither read nor write the second
-SLOT_BYTES = 512  # a sector each: a torn write leaves the other one
+# Earlier releases neither read nor write the commit index.
+MAGIC, COMMITTED = b"QRTMARK1", b"QRTCOMM1"
+SLOT_BYTES = 512  # Each slot has its own sector, so a torn write leaves the other slot intact.
 
 
 class DurableMark:
-    """Writes the mark, one slot after the other."""
+    """Writes the mark file, alternating between two slots."""
 
     def __init__(self, storage: Storage, folder: Path) -> None:
         self._storage = storage
@@ -37,7 +35,7 @@ class DurableMark:
         self._noted = (0, 0)
 
     def note(self, batch: int, committed: int = 0) -> None:
-        """Batches up to this number are durable, entries up to this index committed."""
+        """Record the number of the last durable batch and the commit index."""
         if batch <= self._noted[0] and committed <= self._noted[1]:
             return
         slot = _packed(MAGIC, batch) + _packed(COMMITTED, committed)

@@ -1,9 +1,8 @@
-"""What a node needs no more, but people who ask for the past do: old snapshots, and the journal's
-old files.
+"""An archive of old snapshots and journal segments, for log replay (`bisect` and similar tools).
 
-They are moved here instead of removed, which costs no more. The oldest leave when all are too much
-or too old, and all of them when the disk has no other space. Nothing that a node does rests on
-them, so an error only means that there is less to look into.
+Compaction moves files here instead of deleting them. The oldest files are removed when the archive
+is too large or too old, and all of them when the disk is full. The node never depends on the
+archive, so errors are ignored and only shorten the replayable history.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ from cluster.consensus.snapshots.file import SnapshotFile
 logger = logging.getLogger("quorate.consensus.past")
 
 FOLDER = "past"
-SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # sequence, where the log stood at its beginning
-BROKEN = re.compile(r"from-(\d{20})")  # entries before that one are missing
-FIRST_INDEX = 1  # of a log that nothing was taken from: there the state is empty
+SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # Sequence number and base index.
+BROKEN = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
+FIRST_INDEX = 1  # The base index of a log that was never compacted; the state there is empty.
 LOOK_EVERY_S = 10.0
 
 
 class KeptSegment(NamedTuple):
-    """A file of the journal, once it was moved."""
+    """A journal segment in the archive."""
 
     sequence: int
     base_index: int
@@ -40,22 +39,23 @@ class KeptSegment(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """What belongs together, oldest first: no entry is missing between the files of the log, nor
-    behind a snapshot. Both may be empty."""
+    """The usable contents of the archive, oldest first. No entries are missing between the segments
+    or after any of the snapshots. Both lists may be empty."""
 
     segments: list[KeptSegment]
     snapshots: list[SnapshotFile]
 
     @property
     def starts(self) -> list[SnapshotFile]:
-        """Where a search can begin. The empty state at the beginning of a log needs no file."""
+        """The snapshots from which a replay can start, including the empty state if the log is
+        complete."""
         is_whole = bool(self.segments) and self.segments[0].base_index == FIRST_INDEX
         first = [SnapshotFile(Path(), FIRST_INDEX, 0)] if is_whole else []
         return [*first, *self.snapshots]
 
 
 def kept_in(folder: Path) -> Kept:
-    """Raises OSError."""
+    """List the contiguous segments and usable snapshots in an archive folder. Raises OSError."""
     paths = sorted(folder.iterdir()) if folder.is_dir() else []
     segments = [
         KeptSegment(int(match[1]), int(match[2]), path)
@@ -80,7 +80,7 @@ def kept_in(folder: Path) -> Kept:
 
 
 class KeptPast:
-    """For any thread. No method raises."""
+    """Maintains the archive folder. It is thread-safe, and no method raises."""
 
     def __init__(self, data: Path, bytes_max: int, age_max_s: float) -> None:
         self._folder = data / FOLDER
@@ -106,20 +106,20 @@ class KeptPast:
         self._keep(path, path.name)
 
     def _keep(self, path: Path, name: str) -> None:
-        """What cannot be kept stays where it is: its owner removes it."""
+        """Move a file into the archive. On failure it stays in place, and the caller deletes it."""
         with self._lock, contextlib.suppress(OSError):
             self._folder.mkdir(mode=0o700, exist_ok=True)
             path.rename(self._folder / name)
 
     def break_off(self, index: int) -> None:
-        """The log goes on behind `index`, after a gap."""
+        """Clear the archive and record that the log resumes after a gap, at `index`."""
         self.clear()
         with self._lock, contextlib.suppress(OSError):
             self._folder.mkdir(mode=0o700, exist_ok=True)
             (self._folder / f"from-{index:020d}").touch()
 
     def clear(self) -> bool:
-        """Whether that gave space back."""
+        """Delete all archived files, and return whether there were any."""
         is_freed = False
         with self._lock, contextlib.suppress(OSError):
             for path in self._folder.iterdir() if self._folder.is_dir() else ():
@@ -129,12 +129,12 @@ class KeptPast:
         return is_freed
 
     def look(self) -> None:
-        """As `tidy`, but often asked: others fill the disk, too."""
+        """Call `tidy` at most every LOOK_EVERY_S, because other programs can fill the disk too."""
         if time.monotonic() - self._looked_at > LOOK_EVERY_S:
             self.tidy()
 
     def tidy(self) -> None:
-        """Removes what is too much, too old, or more than the disk has left."""
+        """Remove files that exceed the size limit, the age limit or half of the available space."""
         self._looked_at = time.monotonic()
         with self._lock, contextlib.suppress(OSError):
             if self._folder.is_dir():
@@ -172,8 +172,9 @@ class KeptPast:
 
 
 def _superfluous(kept: Kept, sizes: dict[Path, int]) -> list[SnapshotFile]:
-    """Snapshots that have less log before them than they are long: so at most half of the space is
-    theirs. Not the newest one, as the log behind it is still the node's."""
+    """Return the snapshots that are larger than the log since the previous one. Removing them
+    limits snapshots to half of the space. The newest is kept, as its log is still in the
+    journal."""
     found, starts = [], kept.starts
     before = starts[0].index if starts else 0
     for snapshot in starts[1:-1]:
@@ -186,12 +187,12 @@ def _superfluous(kept: Kept, sizes: dict[Path, int]) -> list[SnapshotFile]:
 
 
 def _is_before(segments: list[KeptSegment], index: int) -> bool:
-    """Whether all of the first file is before that entry."""
+    """Return whether the first segment lies entirely before `index`."""
     return len(segments) > 1 and segments[1].base_index <= index
 
 
 def open_past(config: ConsensusConfig) -> KeptPast | None:
-    """None if nothing is to be kept; what an earlier life has kept goes then."""
+    """Return the archive. If archiving is off, delete any existing archive and return None."""
     if config.past_bytes:
         return KeptPast(config.data_dir, config.past_bytes, config.past_age_s)
     if (config.data_dir / FOLDER).is_dir():

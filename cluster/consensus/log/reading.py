@@ -1,6 +1,6 @@
-"""The log and the snapshots in a data folder, for somebody who is not its node.
+"""Reads the log and snapshots in a data folder from outside the node.
 
-The node may be at work there: nothing is changed, and what it has just begun to write is left out.
+The node may be running. Nothing is modified, and an incomplete final write is ignored.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from .past import FIRST_INDEX, FOLDER, Kept, KeptSegment, kept_in
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
 from .storage import FILES
 
-TRIES = 5  # the node may remove files while they are looked at
-CUT_MAX = 25_000  # a leader lets no more entries wait for their majority, so no more are replaced
+TRIES = 5  # The node may remove files while they are being read.
+CUT_MAX = 25_000  # A leader has no more uncommitted entries than this, so no more can be truncated.
 
 
 class FolderLog(NamedTuple):
-    """Snapshots stand in the order in which they were taken. `is_whole`: nothing was ever taken
-    from the log, so it goes on from the empty state, too."""
+    """The log and snapshots (oldest first) found in a data folder. `is_whole` is true if the log
+    starts at the first entry, so that it can be replayed from the empty state."""
 
     cluster: bytes
     cluster_id: str
@@ -38,8 +38,8 @@ class FolderLog(NamedTuple):
     is_whole: bool
 
     def entries(self, after: int) -> Iterator[tuple[int, bytes]]:
-        """Those behind that index, as (index, what the machine was given). Raises
-        ConsensusStartError and OSError."""
+        """Yield (index, command) for each state machine entry after the index `after`. Raises
+        ConsensusStartError or OSError."""
         base = self.journal.base_index
         old = _entries_of(self.past, self.cluster, after) if after < base else iter(())
         for command, index, _ in old:
@@ -51,15 +51,16 @@ class FolderLog(NamedTuple):
 
 
 def read_folder(root: Path) -> FolderLog:
-    """Raises ConsensusStartError and OSError, which name the file."""
+    """Read a data folder. Raises ConsensusStartError or OSError, naming the file."""
     identity_file = root / IDENTITY_FILE
     if not identity_file.is_file():
-        raise ConsensusStartError(f"{root} is no data folder of a node: it has no {IDENTITY_FILE}")
+        raise ConsensusStartError(f"{root} is not a node's data folder: it has no {IDENTITY_FILE}")
     identity = decode_identity(identity_file.read_bytes(), str(identity_file))
     store = SnapshotStore(FILES, root / SNAPSHOT_FOLDER, identity.cluster)
     for tries_left in reversed(range(TRIES)):
         try:
-            # First the older files: a journal that is read later reaches back to fewer of them.
+            # List snapshots first. If the node compacts meanwhile, the unusable ones are filtered
+            # out below.
             snapshots = store.all()[::-1]
             found = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
             past = _leading_to(found, kept_in(root / FOLDER))
@@ -76,10 +77,10 @@ def read_folder(root: Path) -> FolderLog:
 
 
 def _leading_to(journal: Recovered, past: Kept) -> Kept:
-    """What was kept, if the journal goes on from there."""
+    """Return the archive if the journal continues it without a gap, or else an empty archive."""
     first = journal.segments[0] if journal.segments else None
     while first is not None and past.segments and past.segments[-1].sequence >= first.sequence:
-        past.segments.pop()  # moved just now
+        past.segments.pop()  # Archived after the journal was read.
     is_next = (
         first is not None
         and bool(past.segments)
@@ -90,8 +91,8 @@ def _leading_to(journal: Recovered, past: Kept) -> Kept:
 
 
 def _entries_of(segments: list[KeptSegment], cluster: bytes, after: int) -> Iterator[Entry]:
-    """Of files that are too many for the memory. The last entries read wait, as later ones may take
-    their place."""
+    """Stream entries from segments that may not fit in memory. The last CUT_MAX entries are held
+    back, because a later truncation may replace them."""
     found = Recovered()
     place = max((n for n, each in enumerate(segments) if each.base_index <= after), default=0)
     for segment in segments[place:]:
@@ -106,7 +107,8 @@ def _entries_of(segments: list[KeptSegment], cluster: bytes, after: int) -> Iter
 
 
 def _read_copy(journal: Path, cluster: bytes) -> Recovered:
-    """The mark of what was durable stays behind: it is written after the journal."""
+    """Read the journal through a temporary copy. The durability mark is not copied, because it may
+    be newer than the copied segments."""
     with OwnFolder("quorate-log-") as copy:
         names = [name for name in FILES.list_names(journal) if NAME.fullmatch(name)]
         for name in names[:-1]:
@@ -119,7 +121,7 @@ def _read_copy(journal: Path, cluster: bytes) -> Recovered:
 def _whole_batches(data: bytes) -> bytes:
     header = records.SegmentHeader.decode(data)
     if header is None:
-        return data  # whoever reads it says what is wrong
+        return data  # `read_journal` reports the damage.
     view, end = memoryview(data), records.SEGMENT_HEADER.size
     while (batch := records.batch_at(view, end, header.nonce)) is not None:
         end += records.BATCH_HEADER.size + len(batch[1])
@@ -127,6 +129,6 @@ def _whole_batches(data: bytes) -> bytes:
 
 
 def chunks_of(snapshot: SnapshotFile) -> Iterator[bytes]:
-    """What the machine wrote. Raises SnapshotFileError and OSError."""
+    """Yield the state machine's chunks from a snapshot. Raises SnapshotFileError or OSError."""
     with snapshot.path.open("rb") as file:
         yield from read_copy(file)[3]

@@ -1,8 +1,8 @@
-"""The journal's bytes: segment headers, CRC'd batches and the records inside them.
+"""The journal's binary format: segment headers, checksummed batches and their records.
 
-One stream carries entries, term and vote, so they can never be reordered against each other
-(openraft, docs/protocol/io_ordering). A truncation is a record, never a rewrite. Pure functions:
-files are opened elsewhere.
+One stream carries entries, term and vote, so they cannot be reordered against each other (see
+openraft, docs/protocol/io_ordering). A truncation is written as a record and never rewrites a file.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class SegmentHeader:
 
     @staticmethod
     def decode(data: bytes) -> SegmentHeader | None:
-        """None when the bytes are not a complete, intact header of this format."""
+        """Parse a header. Return None if it is incomplete, damaged or of another format."""
         if len(data) < SEGMENT_HEADER.size:
             return None
         magic, version, sequence, nonce, cluster, crc = SEGMENT_HEADER.unpack_from(data)
@@ -53,7 +53,7 @@ class SegmentHeader:
 
 
 def record(kind: int, a: int, b: int, payload: bytes = b"") -> list[bytes]:
-    """A record as write parts; the payload is passed on untouched."""
+    """Encode a record as a list of buffers, without copying the payload."""
     head = RECORD.pack(kind, a, b, len(payload))
     return [head, payload] if payload else [head]
 
@@ -91,7 +91,8 @@ def batch_at(
 
 
 def any_batch_after(data: bytes, offset: int, nonce: bytes) -> int | None:
-    """Offset of an intact batch beyond `offset`: then the damage there is not a torn tail."""
+    """Return the offset of an intact batch after `offset`, if any. Such a batch shows that the
+    damage at `offset` is not a torn final write."""
     view = memoryview(data)
     position = data.find(nonce, offset + 1)
     while position != -1:

@@ -1,9 +1,9 @@
-"""Reads a journal folder back into a log, and decides what may be forgotten.
+"""Reads the journal at start-up, and distinguishes a torn final write from corruption.
 
-Only a torn tail may be cut: damage with an intact batch behind it lost something that was once
-durable, and so did the last batch if the mark says so; then the node refuses to start
-(protocol-aware recovery, FAST'18). Reading changes nothing;
-the cut is a separate step that the caller takes once everything else was found good.
+Only a torn tail may be discarded. Damage that is followed by an intact batch, or that the
+durability mark covers, has lost durable data, so the node refuses to start (protocol-aware
+recovery, FAST'18). Reading changes nothing. The caller truncates the tail with `settle`, after all
+other checks pass.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .storage import Open, Storage
 
 SUFFIX = ".seg"
 NAME = re.compile(r"\d{16}\.seg")
-SPARE = "spare.tmp"  # space that is already taken, for the next segment
+SPARE = "spare.tmp"  # The preallocated file that becomes the next segment.
 FIX = (
     "restore the file from a backup; or remove this node from the cluster, move its data folder "
     "away, start it empty with --join and add it again"
@@ -33,7 +33,7 @@ Entry = tuple[bytes, int, int]  # (command, index, term): the library's own shap
 
 @dataclass
 class Segment:
-    """A journal file; `base_index` is where the log stood when the file was begun."""
+    """One journal file. `base_index` is the log's last index when the file was created."""
 
     path: Path
     sequence: int
@@ -43,7 +43,8 @@ class Segment:
 
 @dataclass
 class Recovered:
-    """What the journal says. `base` is the point before the first entry."""
+    """The log, term and vote read from the journal. The base is the position before the first
+    entry."""
 
     base_index: int = 1
     base_term: int = 0
@@ -51,10 +52,10 @@ class Recovered:
     term: int = 0
     vote: str | None = None
     segments: list[Segment] = field(default_factory=list)
-    committed: int = 0  # entries up to here were known to be
+    committed: int = 0  # The recorded commit index.
     next_batch: int = 1
     next_segment: int = 1
-    cut: tuple[Path, int] | None = None  # what follows the last batch of this file can go
+    cut: tuple[Path, int] | None = None  # The file and offset at which a torn tail starts.
 
     @property
     def last_index(self) -> int:
@@ -66,7 +67,7 @@ class Recovered:
 
     @property
     def is_virgin(self) -> bool:
-        """Nothing was ever promised from it."""
+        """True if the journal has no entry, term or vote."""
         return (self.base_index, self.last_index, self.term, self.vote) == (1, 1, 0, None)
 
 
@@ -123,7 +124,7 @@ def settle(storage: Storage, folder: Path, found: Recovered, guards: Guards = AL
 def read_segment(
     found: Recovered, path: Path, data: bytes, cluster: bytes, *, is_last: bool, checked: bool
 ) -> None:
-    """Adds the next file to what was found. Raises ConsensusStartError."""
+    """Replay one segment file into `found`. Raises ConsensusStartError."""
     header = records.SegmentHeader.decode(data)
     if header is None:  # the file gets its name after its header and first batch are durable
         raise corrupt(path, 0, "the segment header is damaged")
@@ -139,8 +140,8 @@ def read_segment(
         raise corrupt(path, offset, "damaged data is followed by intact data")
     if offset == records.SEGMENT_HEADER.size:
         raise corrupt(path, offset, "the first batch is damaged")
-    # Whether the rest of a file that is not the last was a batch, the number of the next file's
-    # first batch tells; of the last file, the mark.
+    # Unreadable bytes at the end may have been a batch. The next segment's first batch number
+    # detects that, and for the last segment the durability mark does.
     if is_last and offset < len(data):
         found.cut = (path, offset)
     found.segments.append(segment)

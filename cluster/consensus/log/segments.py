@@ -1,8 +1,8 @@
-"""The journal's files as they grow: gather, write one frame, sync it; roll to the next file.
+"""Appends batches to the journal's segment files, syncs them and rolls over to new files.
 
-Each group becomes one frame, so a power loss leaves all of it or a torn end, never a later part
-without an earlier one. Space is taken before it is needed: a file is made in full, and the next one
-lies ready as a spare, so a disk fills up while there still is room to write the term and the vote.
+Each group commit is one frame, so a power loss leaves either the whole frame or a torn tail. Files
+are preallocated and a spare file is kept ready. A full disk is therefore noticed while there is
+still room to write the term and vote.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from .storage import Open, Storage, is_full
 
 
 class DiskFullError(Exception):
-    """Nothing was lost and nothing was written; the same call may succeed later."""
+    """The disk is full. Nothing was written or lost, and the same call may succeed later."""
 
 
 @dataclass
 class Batch:
-    """Journal bytes that become durable together, and where the log stood before them."""
+    """Journal records that become durable together. `opening` holds the records to write first if
+    this batch starts a new segment."""
 
     generation: int
     last_index: int  # lowered by the journal when a truncation overtakes the write
@@ -37,8 +38,8 @@ class Batch:
 
 
 class SegmentFiles:
-    """For one thread at a time. After a DiskFullError everything is as before; an OSError ends the
-    node."""
+    """Writes the journal's segment files, from one thread at a time. A DiskFullError changes
+    nothing and can be retried; any OSError is fatal."""
 
     def __init__(
         self,
@@ -66,7 +67,8 @@ class SegmentFiles:
         self._opening_end = 0
         self._mark = DurableMark(storage, folder)
         self._is_synced = True
-        self.committed: Callable[[], int] = lambda: 0  # see `mark`; for any thread
+        # Returns the commit index for the durability mark; must be thread-safe.
+        self.committed: Callable[[], int] = lambda: 0
         self.past: KeptPast | None = None
         self.fsyncs = 0
         self.bytes_written = 0
@@ -82,7 +84,7 @@ class SegmentFiles:
         return bool(self._parts)
 
     def append(self, batch: Batch) -> None:
-        """Gathers; nothing is touched."""
+        """Buffer a batch in memory for the next `write`."""
         if not self._parts:
             self._opening = batch.opening
             self._parts = batch.parts
@@ -118,7 +120,7 @@ class SegmentFiles:
     # What can wait -------------------------------------------------------------------------
 
     def note_durable(self) -> None:
-        """Notes how far the journal is durable and committed; see `mark`."""
+        """Update the durability mark (see `mark.py`) and prune the archive."""
         if self._is_synced and self._fsync:
             self._mark.note(self._next_batch - 1, self.committed())
         if self.past is not None:
@@ -129,7 +131,7 @@ class SegmentFiles:
         return self._spare >= 0
 
     def reserve(self) -> None:
-        """Takes the space of the next file; DiskFullError when there is none left."""
+        """Preallocate the next segment. Raises DiskFullError if there is no space."""
         if self._spare >= 0:
             return
         try:
@@ -152,18 +154,19 @@ class SegmentFiles:
             raise as_full(error) from error
 
     def begin(self, opening: list[bytes]) -> None:
-        """The first file of a new journal; from then on an empty journal is a lost one."""
+        """Create the first segment. From then on, an empty journal folder means data loss."""
         self._opening = opening
         self._roll()
 
     def size_bytes(self) -> int:
-        """For any thread: off by a file while one is removed."""
+        """Return the journal's size. Any thread may call this; during a deletion it may be off by a
+        file."""
         return sum(segment.size for segment in self._segments)
 
     def delete_before(self, index: int) -> None:
-        """Removes whole leading files none of whose live entries is above `index`.
+        """Remove or archive the leading segments that hold no live entry above `index`.
 
-        One durable removal after the other: what is left never has a gap.
+        Each removal is made durable before the next, so the remaining files never have a gap.
         """
         while len(self._segments) > 1 and self._segments[1].base_index <= index:
             segment = self._segments.pop(0)
@@ -203,11 +206,12 @@ class SegmentFiles:
                 raise as_full(error) from error
 
     def _is_fresh(self) -> bool:
-        """Holds its opening only: a roll would gain nothing."""
+        """Return whether the segment holds only its opening records, so that rolling is
+        pointless."""
         return self._size == self._opening_end
 
     def _roll(self) -> None:
-        """The new file is whole before it gets its name, so a file by that name is never torn."""
+        """Start a new segment. It is synced before it is renamed, so its header is never torn."""
         self.reserve()
         if not self._is_synced:
             self._storage.sync_data(self._descriptor)
@@ -235,7 +239,7 @@ class SegmentFiles:
         self._is_synced = True
 
     def _finish_file(self) -> None:
-        """Gives back what the old file did not need."""
+        """Close the current segment and release its unused preallocated space."""
         if self._descriptor >= 0:
             self._storage.truncate(self._descriptor, self._size)
             self._storage.close(self._descriptor)
@@ -253,5 +257,5 @@ class SegmentFiles:
 
 
 def as_full(error: OSError) -> Exception:
-    """A full disk is told apart, as it is the one error that passes."""
+    """Convert an out-of-space error, the only recoverable kind, to DiskFullError."""
     return DiskFullError(error.strerror) if is_full(error) else error

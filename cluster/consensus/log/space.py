@@ -1,9 +1,9 @@
-"""What a node does when its disk is full: it stays a member, and takes on nothing that must grow.
+"""Handles full disks: the node remains a member but accepts no new entries.
 
-Space for terms and votes is taken in advance, so it goes on voting. A follower takes no more
-entries and says so; a leader takes no more proposals and hands over to a member with space, and
-says why it refuses when a majority has none. Nobody campaigns on a full disk. All of it ends by
-itself when space returns.
+Space for the term and vote is preallocated, so the node can still vote. A follower rejects entries
+and tells the leader. A leader refuses proposals and transfers leadership to a member with space. It
+also refuses proposals if a majority has no space. A node with a full disk does not campaign.
+Everything resumes automatically when space is freed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cluster.consensus.shared import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.space")
 
-WORD_HOLDS_S = 1.0  # a member says it again with every heartbeat
+REPORT_VALID_S = 1.0  # How long a peer's report is valid. The peer repeats it with every heartbeat.
 GIVE_WAY_AFTER_S = 0.2
 GIVE_WAY_AGAIN_S = 5.0
 
@@ -26,18 +26,18 @@ GIVE_WAY_AGAIN_S = 5.0
 class Space(Side):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._is_heeded = shared.guards.on("b8_full_disk")
+        self._is_enabled = shared.guards.on("b8_full_disk")
         self.is_out = False  # this node's own disk is full
-        self._said: dict[str, float] = {}  # when a member last said that it has no space
+        self._reported_full_at: dict[str, float] = {}  # When each peer last reported a full disk.
         self._full_since = 0.0
-        self.log_is_stuck = False  # it may not be shortened and has become too long
+        self.log_is_stuck = False  # The log is too long and cannot be compacted.
         self._gave_way_at = -GIVE_WAY_AGAIN_S
-        self.acked: Callable[[str], int] = lambda peer: 0  # up to where a follower has the log
+        self.acked: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
 
     def look(self) -> None:
-        """Once per run."""
+        """Update `is_out` from the disk's state. Called once per run."""
         out = self._journal.disk_is_full or self.log_is_stuck
-        is_full = out and self._is_heeded
+        is_full = out and self._is_enabled
         if is_full is self.is_out:
             return
         self.is_out = self._counters.disk_full = is_full
@@ -51,28 +51,29 @@ class Space(Side):
             logger.warning("the disk of %s has space again", self._config.data_dir)
 
     def is_out_at(self, peer: str) -> bool:
-        said_at = self._said.get(peer)
-        return said_at is not None and now() - said_at < WORD_HOLDS_S
+        reported_at = self._reported_full_at.get(peer)
+        return reported_at is not None and now() - reported_at < REPORT_VALID_S
 
     def tell(self, peer: str) -> None:
-        """To a leader that wants to be rid of something."""
+        """Tell the leader that this node cannot store what it sent."""
         self._send_queue.send(peer, NoSpace(self._engine.term))
 
     def on_told(self, peer: str, message: NoSpace) -> None:
-        """It is alive, which is all that this says about its log."""
+        """Record a follower's full disk. The message also shows that the follower is alive."""
         if self._engine.is_leader and message.term == self._engine.term:
-            self._said[peer] = now()
+            self._reported_full_at[peer] = now()
             self._engine.note_answer(peer)
 
     def may_campaign(self) -> bool:
-        """A lone node leads whatever happens: somebody has to say what is wrong."""
+        """Return whether this node may campaign. A sole voter always may, so that it can report
+        errors."""
         return not self.is_out or self._roster.is_alone
 
     def refusal(self) -> str | None:
-        """Why a leader takes no proposals, if so."""
+        """Return the reason why the leader cannot accept proposals, or None."""
         if self.is_out:
             return f"{DISK_FULL}: on the leader, {self._config.node_id}"
-        if not self._said:
+        if not self._reported_full_at:
             return None
         out = [peer for peer in self._roster.voters if self.is_out_at(peer)]
         if not self._roster.is_majority({self._config.node_id, *self._roster.voters} - set(out)):
@@ -80,20 +81,20 @@ class Space(Side):
         return None
 
     def successor(self) -> str | None:
-        """Who should lead instead of this node, if it is time for that; at most every few s."""
+        """Return a peer to transfer leadership to because this disk is full, at most every 5 s."""
         at = now()
         is_due = self.is_out and self._engine.is_leader and at - self._full_since > GIVE_WAY_AFTER_S
         if not is_due or at - self._gave_way_at < GIVE_WAY_AGAIN_S:
             return None
         lately = at - self._config.election_min_ms / 1000
-        fit = [
+        candidates = [
             peer
             for peer in self._roster.voters
             if self._network.epoch(peer)
             and not self.is_out_at(peer)
             and self._engine.heard_from(peer) > lately
         ]
-        if not fit:
+        if not candidates:
             return None
         self._gave_way_at = at
-        return max(fit, key=lambda peer: (self.acked(peer), peer))
+        return max(candidates, key=lambda peer: (self.acked(peer), peer))

@@ -24,10 +24,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.consensus.spilling")
 
 ENTRY_BYTES_MIN = 512  # Smaller entries stay in memory.
-RESIDENT_BYTES = 8 << 20  # of the newest entries, which followers are about to ask for
+# The newest entries stay in memory, because followers will need them soon.
+RESIDENT_BYTES = 8 << 20
 STEP_BYTES = 4 << 20  # The log grows by this much between two writes.
 RETRY_AFTER_S = 10.0
-READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # that are read back at a time
+READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # The most that is read back at a time.
 READS_KEPT = 4  # The replay and each slow follower are at different places.
 
 Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
@@ -75,17 +76,19 @@ class ReadAhead:
 
 
 class LogSpiller:
-    """If a write fails, the entries stay in memory. A full disk is the journal's to report."""
+    """Spills old log entries to scratch files. If a write fails, the entries stay in memory; the
+    journal is responsible for reporting a full disk."""
 
     def __init__(self, scratch: Scratch, machine: object) -> None:
         self._scratch = scratch
         self._machine = machine if isinstance(machine, SpillsToDisk) else None
-        self._added_bytes = 0  # of the journal, at the last write
+        self._added_bytes = 0  # The journal's `added_bytes` at the last write.
         self._not_before = 0.0
         self._is_writing = False
 
     def spill_recovered(self, found: Recovered) -> None:
-        """For the thread that reads the journal, after each of its files."""
+        """Spill entries during recovery. The thread that reads the journal calls this per
+        segment."""
         entries = found.entries
         places = []
         for place in range(len(entries) - 1, -1, -1):

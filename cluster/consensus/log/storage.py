@@ -1,7 +1,7 @@
-"""Every file operation of consensus behind one door: the real files here, a simulation in tests.
+"""The file system interface of consensus, with the real implementation. Simulations replace it.
 
-Synchronous and stateless but for descriptors. An OSError is the only way to fail. Names and
-contents become durable separately, as POSIX has it: `sync` is for a file, `sync_folder` for names.
+All calls are synchronous and fail only with OSError. As in POSIX, contents and names become durable
+separately: `sync` covers a file's contents, and `sync_folder` covers directory entries.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ class Open(enum.Enum):
 
 
 class Storage(Protocol):
-    """What consensus asks of a file system."""
+    """The file system operations that consensus uses."""
 
     def list_names(self, folder: Path) -> list[str]:
-        """Sorted; empty if there is no such folder."""
+        """Return the sorted names in a folder, or [] if it does not exist."""
 
     def exists(self, path: Path) -> bool: ...
     def make_folder(self, path: Path) -> None:
-        """One level; fine if it exists."""
+        """Create one folder, without parents, unless it exists."""
 
     def rename(self, old: Path, new: Path) -> None:
-        """Replaces `new` at once; durable after `sync_folder`."""
+        """Rename atomically, replacing `new`. The rename is durable after `sync_folder`."""
 
     def remove(self, path: Path) -> None:
-        """Fine if it does not exist."""
+        """Remove a file if it exists."""
 
     def sync_folder(self, folder: Path) -> None:
         """Makes created, renamed and removed names durable."""
@@ -55,32 +55,32 @@ class Storage(Protocol):
     def close(self, descriptor: int) -> None: ...
     def file_bytes(self, descriptor: int) -> int: ...
     def read_at(self, descriptor: int, count: int, offset: int) -> bytes:
-        """Shorter than `count` only at the end of the file."""
+        """Read `count` bytes at `offset`. The result is shorter only at the end of the file."""
 
     def write_at(self, descriptor: int, parts: Sequence[bytes], offset: int) -> None:
-        """All of it or an OSError; after that any prefix may be there."""
+        """Write all parts at `offset`. After an OSError, any prefix may have been written."""
 
     def allocate(self, descriptor: int, size: int) -> bool:
-        """Reserves space, reading as zeros; False where the file system cannot."""
+        """Preallocate zero-filled space. Return False if the file system does not support that."""
 
     def truncate(self, descriptor: int, size: int) -> None: ...
     def sync(self, descriptor: int) -> None:
         """Makes content and size durable."""
 
     def sync_data(self, descriptor: int) -> None:
-        """As `sync`, without times and the like."""
+        """Sync like `sync`, but skip metadata such as timestamps (fdatasync)."""
 
     def lock(self, path: Path) -> int:
-        """Creates the file if needed; BlockingIOError while another descriptor holds it."""
+        """Lock a file, creating it if needed. Raises BlockingIOError if it is already locked."""
 
     def unlock(self, descriptor: int) -> None:
-        """Closes it, and the lock is free at once, whoever has a copy of the descriptor."""
+        """Release the lock and close the descriptor, even if a forked child has a copy of it."""
 
     def free_bytes(self, folder: Path) -> int: ...
 
 
 class FileStorage:
-    """The operating system's files."""
+    """Implements `Storage` with the operating system's files."""
 
     def list_names(self, folder: Path) -> list[str]:
         try:
@@ -138,7 +138,7 @@ class FileStorage:
             offset += wanted
 
     def _finish(self, descriptor: int, data: bytes, offset: int, written: int) -> None:
-        """A short write: go on byte-exact, so that its cause shows as an error."""
+        """Continue after a short write, so that its cause is raised as an error."""
         while written < len(data):
             written += os.pwrite(descriptor, data[written:], offset + written)
 
@@ -184,7 +184,7 @@ FILES = FileStorage()
 
 
 def is_full(error: OSError) -> bool:
-    """The disk or the quota has no room: unlike any other error of a write, this one passes."""
+    """Return whether the error is a full disk or quota, the only recoverable write errors."""
     return error.errno in FULL_ERRORS
 
 
@@ -199,9 +199,9 @@ def make_folders(storage: Storage, path: Path) -> None:
 
 
 def sync_path(storage: Storage, path: Path) -> None:
-    """Makes the folder's own name durable, and those above it as far as they may be opened.
+    """Sync a folder and all its ancestors that may be opened.
 
-    All of them: a process that died right after it had made one left it to its successor.
+    All are synced because an earlier process may have died right after creating one of them.
     """
     for folder in (path, *path.absolute().parents):
         with contextlib.suppress(PermissionError):
@@ -270,7 +270,7 @@ class BufferedReader:
         self._offset = 0
 
     def read(self, count: int) -> bytes:
-        """Shorter than `count` only at the end of the file."""
+        """Read `count` bytes. The result is shorter only at the end of the file."""
         rest = self._buffer[self._position : self._position + count]
         self._position += len(rest)
         missing = count - len(rest)

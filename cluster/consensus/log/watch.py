@@ -1,4 +1,4 @@
-"""Notices a journal's disk that hangs: a leader's is in every quorum of two."""
+"""Detects a hung journal disk, and makes a leader with such a disk step down."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ class DiskWatch(Side):
     def __init__(self, shared: Shared, replicator: Replicator) -> None:
         super().__init__(shared)
         self._replicator = replicator
-        self.moved_at = now()  # or had no reason to
+        self.moved_at = now()  # When the disk last finished a write or was idle.
 
     def silent_s(self) -> float:
         return 0.0 if self._journal.is_durable else max(now() - self.moved_at, 0.0)
 
     def look(self, at: float) -> None:
-        """A leader whose disk hangs would block a majority that is well."""
+        """Step down if this leader's disk hangs while a majority of the others make progress."""
         engine = self._engine
         if self._journal.is_durable:
             self.moved_at = at
@@ -29,6 +29,8 @@ class DiskWatch(Side):
         hung = at - self.moved_at > self._config.disk_stall_ms / 1000
         hung = hung and self._guards.on("disk_stall")
         if hung and engine.is_leader and self._replicator.others_are_ahead():
-            logger.error("the journal's disk hangs; another node has to lead")
+            logger.error(
+                "the journal's disk hangs; another node has to lead, so this one steps down"
+            )
             self._counters.errors["disk_stalled"] += 1
             engine.step_down()

@@ -1,6 +1,6 @@
-"""Waits for a change of members: until it may begin, and until it is committed.
+"""Runs a membership change: retries until it may start, then waits for its commit.
 
-The rules are in `membership.py`; here is only the patience that a caller is spared.
+The safety rules are in `membership.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ async def change_members(
     enter: Callable[[ProposalCallback], None],
     timeout_ms: int,
 ) -> MemberList:
-    """The configuration after the change; MembershipError says why there was none."""
+    """Make a change and return the new configuration. Raises MembershipError."""
     ended: asyncio.Future[tuple[ProposalOutcome, object]] = (
         asyncio.get_running_loop().create_future()
     )

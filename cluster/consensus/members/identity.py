@@ -1,7 +1,7 @@
-"""What a data folder says about itself, and how a cluster gets its name and its key.
+"""The identity file of a data folder, and the derivation of the cluster's id and key.
 
-The first members' list and the secret name the cluster, so no first start has to agree on a name.
-Later changes of the members leave the name as it is; a node that joins is told it.
+The cluster id is derived from the initial members and the secret, so new nodes need not negotiate
+it. Membership changes do not affect it. A joining node learns it from an existing member.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ FOLDER_BYTES = 8
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """`folder_id` tells this folder from any other one of the same node id.
+    """The contents of `identity.json`.
 
-    `members` are the first ones of the cluster; a node that joined later knows none.
+    `folder_id` is random and distinguishes this folder from others with the same node id. `members`
+    lists the cluster's initial members, and is empty on a node that joined later.
     """
 
     format: int
@@ -47,7 +48,8 @@ def new_identity(cluster_id: bytes, node_id: str, members: tuple[str, ...]) -> I
 
 @functools.lru_cache(maxsize=8)
 def cluster_key(secret: str | None) -> bytes:
-    """32 bytes that prove the secret; scrypt, as strangers are told what is derived from it."""
+    """Derive the 32-byte handshake key. This uses scrypt to slow down guessing, because
+    unauthenticated peers can see values derived from the key."""
     if secret is None:
         return hashlib.sha256(b"quorate no secret").digest()
     return hashlib.scrypt(secret.encode(), salt=b"quorate", n=1 << 14, r=8, p=1, dklen=32)
@@ -64,7 +66,8 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(data: bytes, where: str) -> Identity:
-    """ConsensusStartError that names the file if it is unreadable or of another release."""
+    """Parse an identity file. Raises ConsensusStartError if it is unreadable or of another
+    format."""
     try:
         version = msgspec.json.decode(data, type=_Format).format
         if version != FORMAT:

@@ -1,16 +1,17 @@
-"""Which life of a cluster a data folder belongs to.
+"""Incarnation ids, which distinguish unrelated logs that share a cluster id. In code: `life`.
 
-A backup can be restored twice, and a cluster started anew with empty folders: members, secret and
-so the cluster's id are the same as before, its log is another one. So the first leader draws a name
-for the life that begins with it, and the log carries that to all members. A folder that has never
-met a leader takes any life; two different ones refuse each other.
+A backup can be restored twice, and a cluster can be restarted with empty folders. The members,
+secret and cluster id are then the same as before, but the log is different. The first leader
+therefore generates a random incarnation id and replicates it in the log. A folder that has never
+had a leader accepts any incarnation. Folders of different incarnations reject each other.
 
-A leader may fail before its name is committed, and the next one draws another. That is why a name
-counts only once it is known to be committed. No leader takes a proposal before, so whatever stands
-behind the name in a log says so as well, also after a restart.
+A leader may fail before its id is committed, and the next leader then generates another. An id
+counts only once it is known to be committed. No leader accepts proposals before that, so any later
+entry in a log proves the commit, even after a restart.
 
-Whoever leads or wants to says what its log names. A node whose life has a name follows no other;
-one without keeps nothing that its leader's log lacks (`replication/acceptor.py`).
+Leaders and candidates send the id in their log. A node with a committed id follows no other
+incarnation. A node without one discards whatever its leader's log lacks (see
+`replication/acceptor.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from __future__ import annotations
 from cluster.consensus.library import token
 
 LIFE_BYTES = 8
-UNNAMED = "-"  # what a folder says that had a leader of an earlier release, which names no life
+UNNAMED = "-"  # Reported by a folder whose leaders ran an earlier release without incarnation ids.
 OTHER_LIFE = "other_life"
 
 
@@ -31,10 +32,11 @@ def is_named(life: str | None) -> bool:
 
 
 def are_apart(own: str, theirs: str | None, *, is_bound: bool) -> bool:
-    """Whether two folders hold logs that have nothing to do with each other any more.
+    """Return whether two data folders belong to different incarnations.
 
-    `theirs` is None for an earlier release, which does not say. A folder of an unnamed life is of
-    this one if the log knows it: it was away while the life got its name.
+    `theirs` is None if the peer runs an earlier release. An UNNAMED folder belongs to this
+    incarnation if the membership lists it (`is_bound`), because it was offline when the id was
+    set.
     """
     if not is_named(own) or not theirs:
         return False

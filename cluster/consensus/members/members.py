@@ -1,8 +1,8 @@
-"""Who belongs to the cluster, as a value, and the single steps from one such value to the next.
+"""Raft configurations (`MemberList`) and the pure functions that derive one from another.
 
-A configuration is an entry of the log and takes effect as soon as it is in a log, committed or not
-(Raft thesis 4.1). Each step changes at most one voter, so a majority before it and a majority after
-it always share a node. Pure: who may take a step, and when, is decided in `membership.py`.
+A configuration is a log entry, and takes effect as soon as it is appended, even before it commits
+(Raft thesis 4.1). Each step changes at most one voter, so the majorities before and after it always
+overlap. `membership.py` decides when a step may be taken.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Standing = Literal["voter", "joining", "learner"]
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """`folder` names the data folder a member was first seen with, "" before that.
+    """One cluster member. `folder` is the id of the data folder it was first seen with, or "".
 
     A `joining` member becomes a voter once it has caught up; a `learner` never does.
     """
@@ -36,9 +36,11 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberList(msgspec.Struct, frozen=True, array_like=True):
-    """One configuration; `epoch` counts the changes. `removed` is (id, folder), newest last.
+    """One Raft configuration.
 
-    `life` names the cluster's life, from its first leader on; "" if an earlier release wrote this.
+    `epoch` counts the changes. `removed` holds (node id, folder id) pairs, newest last. `life`
+    is the incarnation id; it is "" before the first leader, or if an earlier release wrote the
+    entry.
     """
 
     epoch: int
@@ -48,13 +50,15 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def life_of_log(self) -> str:
-        """Which life a log is of whose newest configuration this is; "" before its first leader."""
+        """The incarnation of a log that ends with this configuration, or "" before its first
+        leader."""
         return self.life or (UNNAMED if self.epoch else "")
 
     @property
     def life_of_folders(self) -> str:
-        """A name for a life that has had leaders without one, the same whoever leads next: earlier
-        releases forget what a later one called it."""
+        """An incarnation id derived from the members' folder ids, for a cluster created without
+        one. It is deterministic because earlier releases drop the id, so a later leader must derive
+        it again."""
         bound = [(member.id, member.folder) for member in self.members if member.folder]
         return hashlib.sha256("\n".join(min(bound)).encode()).hexdigest()[:16] if bound else ""
 
@@ -70,7 +74,7 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
         return tuple(member.id for member in self.members if member.standing == "voter")
 
     def refusal(self, node_id: str, folder: str) -> str:
-        """Why a node with this data folder may not speak as that member, or ""."""
+        """Return the reason why a node with this data folder may not act as that member, or ""."""
         if (node_id, folder) in self.removed:
             return "removed"
         member = self.find(node_id)
@@ -79,12 +83,12 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
         return ""
 
     def has_bound(self, node_id: str, folder: str) -> bool:
-        """This folder is, or was, the one of that member."""
+        """Return whether this data folder belongs, or once belonged, to that member."""
         member = self.find(node_id)
         return (member is not None and member.folder == folder) or (node_id, folder) in self.removed
 
     def following(self, before: MemberList) -> MemberList:
-        """Earlier releases leave the life out when they change the members: it goes on."""
+        """Carry over the previous incarnation id, which earlier releases omit from a change."""
         return self if self.life else msgspec.structs.replace(self, life=before.life)
 
 
@@ -100,7 +104,7 @@ def first_members(ids: Iterable[str]) -> MemberList:
     return MemberList(0, tuple(Member(node_id, "voter") for node_id in chosen))
 
 
-NOBODY = MemberList(0, ())  # what a node that waits to be added knows
+NOBODY = MemberList(0, ())  # The configuration of a node that has not been added yet.
 
 
 def encode_members(members: MemberList) -> bytes:
@@ -108,7 +112,7 @@ def encode_members(members: MemberList) -> bytes:
 
 
 def decode_members(data: bytes) -> MemberList:
-    """ValueError for anything but a sound configuration."""
+    """Decode and validate a configuration. Raises ValueError."""
     try:
         members = _decoder.decode(data)
     except msgspec.MsgspecError as error:
@@ -142,9 +146,12 @@ def removing(old: MemberList, node_id: str) -> MemberList:
     member = old.find(node_id)
     if member is None:
         known = ", ".join(old.ids)
-        raise MembershipError("not_a_member", f"{node_id} is not a member; there are {known}")
+        raise MembershipError("not_a_member", f"{node_id} is not a member; the members are {known}")
     if old.voters == (node_id,):
-        raise MembershipError("last_voter", f"{node_id} is the only voter; nobody would be left")
+        raise MembershipError(
+            "last_voter",
+            f"{node_id} is the only voter, so it cannot be removed; add another voter first",
+        )
     removed = old.removed
     if member.folder:
         removed = (*removed, (member.id, member.folder))[-REMOVED_KEPT:]
@@ -153,19 +160,19 @@ def removing(old: MemberList, node_id: str) -> MemberList:
 
 
 def promoting(old: MemberList, node_id: str) -> MemberList:
-    """A member that has caught up gets its vote."""
+    """Return the configuration in which a member that has caught up is a voter."""
     return _replacing(old, {node_id: ("voter", None)})
 
 
 def binding(old: MemberList, folders: Mapping[str, str], life: str = "") -> MemberList:
-    """Members are known by their data folders from now on, and the cluster's life by its name if
-    it had none; nobody's vote changes."""
+    """Return the configuration with members bound to their data folders, and with the incarnation
+    id set if it was missing. The voters do not change."""
     new = _replacing(old, {node_id: (None, folder) for node_id, folder in folders.items()})
     return msgspec.structs.replace(new, life=old.life or life)
 
 
 def is_single_step(old: MemberList, new: MemberList) -> bool:
-    """Any two majorities of the two share a node."""
+    """Return whether `new` directly follows `old` and differs by at most one voter."""
     return len(set(old.voters) ^ set(new.voters)) <= 1 and new.epoch == old.epoch + 1
 
 

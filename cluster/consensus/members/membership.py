@@ -1,9 +1,9 @@
-"""Changes of membership, as the leader makes them: one at a time, catch-up before the vote.
+"""The leader's rules for membership changes: one at a time, and catch up before voting.
 
-A change is refused until the one before it is committed, and until an entry of the leader's own
-term is (without that, two leaders could each commit a configuration the other does not know: Ongaro
-on raft-dev, 2015). A new member first only listens; it gets its vote when its log has caught up, so
-a quorum never waits for a copy. See docs/understand/decisions.md.
+A change is refused until the previous change and an entry of the leader's own term are committed.
+Without the second condition, two leaders could each commit a configuration that the other does not
+know (Ongaro on raft-dev, 2015). A new member votes only after its log has caught up, so a quorum
+never waits for a state transfer. See docs/understand/decisions.md.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ HEARD_WITHIN_S = 1.0
 
 
 class Membership(Side):
-    """`may_change` says whether this node leads, is ready, and takes proposals."""
+    """Makes membership changes on the leader. `may_change()` says whether this node is a ready
+    leader that accepts proposals."""
 
     def __init__(
         self,
@@ -58,7 +59,8 @@ class Membership(Side):
     # On request ----------------------------------------------------------------------------
 
     def add(self, node_id: str, standing: Standing, callback: ProposalCallback) -> None:
-        """MembershipError says why nothing changes; else the callback tells how it ended."""
+        """Start adding a member; `callback` gets the outcome. Raises MembershipError if it cannot
+        start."""
         self._check_ready()
         after = adding(self._roster.current, node_id, standing)
         for member in self._roster.current.members:
@@ -81,8 +83,8 @@ class Membership(Side):
     # By itself -----------------------------------------------------------------------------
 
     def consider(self) -> None:
-        """Called in every run of the driver: names the life, binds folders, gives the vote to who
-        caught up."""
+        """Make the next automatic change: set the incarnation id, bind data folders or promote a
+        member that has caught up. Called in every run."""
         roster = self._roster
         if not roster.is_unsettled or not self._may_change() or self._is_changing():
             return
@@ -98,26 +100,25 @@ class Membership(Side):
 
     @property
     def is_naming(self) -> bool:
-        """Nothing may be proposed until the name of the cluster's life is committed.
-        See `incarnation.py`."""
+        """True until the incarnation id is committed. No proposal may enter the log before that."""
         return not self._roster.life and bool(self._network.folder(self._config.node_id))
 
     def _life(self) -> str:
-        """Drawn by the first leader. One that got its state from an earlier release does not know
-        it, but others may, and it can be told from their folders; one that begins a life takes no
-        other's name."""
+        """Choose the incarnation id. The first leader of a new cluster generates it and never
+        adopts a peer's. A leader whose state comes from an earlier release takes the id that a peer
+        reports, or else derives it from the folder ids."""
         known = self._roster.current.life
         if known or not self.is_naming:
             return known
         if self._roster.life_of_log != UNNAMED:
             return new_life()
-        said = (self._network.life_of(peer) for peer in self._roster.others)
-        found = next((life for life in said if life and is_named(life)), None)
+        reported = (self._network.life_of(peer) for peer in self._roster.others)
+        found = next((life for life in reported if life and is_named(life)), None)
         return found or self._roster.current.life_of_folders or new_life()
 
     def _unbound(self) -> dict[str, str]:
-        """Members whose data folder is not known yet, but which are connected, and answer: a dead
-        connection may be that of an earlier process, whose folder was emptied since."""
+        """Return the folder ids of unbound members that have acknowledged entries. A silent
+        connection may belong to an earlier process whose folder has since been emptied."""
         found = {}
         for member in self._roster.current.members:
             answers = member.id == self._config.node_id or self._replicator.acked(member.id) > 0
@@ -138,8 +139,8 @@ class Membership(Side):
     # Steps ---------------------------------------------------------------------------------
 
     def _is_changing(self) -> bool:
-        """The newest configuration is not committed yet, or the next turn commits what a majority
-        of the voters until now holds: counted by one configuration, committed by it."""
+        """Return whether a change must wait: the last one is uncommitted, or a commit is pending.
+        Entries must be committed under the configuration by which they were counted."""
         if self._replicator.is_commit_due():
             return True
         if not self._guards.on("a7_one_change"):
@@ -163,7 +164,8 @@ class Membership(Side):
             )
 
     def _check_quorum(self, after: MemberList) -> None:
-        """Refuses what could never be committed: it would leave the cluster without a leader."""
+        """Refuse a change that leaves no reachable majority, as the cluster would lose its
+        leader."""
         voters = after.voters
         alive = [
             voter for voter in voters if voter == self._config.node_id or self._network.epoch(voter)
@@ -187,4 +189,4 @@ class Membership(Side):
 
 
 def _ignore(outcome: ProposalOutcome, result: object) -> None:
-    """A step that is taken again if it was lost."""
+    """Ignore the outcome of an automatic change, which is retried if it was lost."""

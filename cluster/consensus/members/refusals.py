@@ -1,7 +1,7 @@
-"""Why a connection was refused, in words for the operator; the keys are counters in `dropped`.
+"""Log messages for refused peer connections, keyed by their counter names in `dropped`.
 
-Reasons that any stranger can cause at will and that nobody has to act on are not listed: they are
-only counted.
+Reasons that any outsider can trigger, and that need no action, are only counted and not listed
+here.
 """
 
 from __future__ import annotations
@@ -39,15 +39,16 @@ WORDS = {
     "wrong_certificate": "its certificate is for another node",
 }
 
-# What a node is told by a member that knows better, and why it must not go on.
+# Reasons from a peer that stop this node, with the message for each.
 ENDS = {
     "removed": (
         "{} says that this node was removed from the cluster; to add it again, start it with an "
         "empty data folder and --join"
     ),
     "other_folder": (
-        "{} knows this node with another data folder: what it has promised is lost; restore that "
-        "folder, or remove this node from the cluster and add it again"
+        "{} knows this node with another data folder, so this node has lost its votes "
+        "and log; restore that folder, or remove this node from the cluster and add it "
+        "again"
     ),
 }
 LEFT_OVER = (
@@ -55,15 +56,16 @@ LEFT_OVER = (
     "restored or started anew since; move its data folder away and start it empty, with --join"
 )
 
-# The other side may be right: told so that a leader whom a member doubts can make way.
+# The peer may be right and this node stale. Sent so that a doubted leader can transfer leadership.
 IN_DOUBT = "folder_in_doubt"
 TOLD = frozenset({*ENDS, IN_DOUBT, OTHER_LIFE})
 
-OFTEN_HARMLESS = {"hung_up": 8}  # two nodes that dial each other at once, a node that just stops
+# Also caused by simultaneous dials and by shutdowns, so it is logged only from the 8th time.
+OFTEN_HARMLESS = {"hung_up": 8}
 
 
 def report(counters: Counters, reason: str, whom: str) -> None:
-    """One line for the 1st, 2nd, 4th, 8th ... time: both sides dial for ever."""
+    """Log a refusal on its 1st, 2nd, 4th, 8th ... occurrence, because both sides redial forever."""
     times = counters.dropped[reason]
     if times < OFTEN_HARMLESS.get(reason, 1):
         return
@@ -74,13 +76,14 @@ def report(counters: Counters, reason: str, whom: str) -> None:
 
 
 def report_known_otherwise(counters: Counters, peer: str) -> None:
-    """As often; only who asked knows that this may be the peer's mistake."""
+    """Log, with the same backoff, that a possibly stale peer rejects this node's data folder."""
     counters.dropped["known_otherwise"] += 1
     times = counters.dropped["known_otherwise"]
     if times & (times - 1) == 0:
         logger.warning(
-            "%s knows this node with another data folder: it is behind, or the lost folder must be "
-            "removed from the cluster before this one is added (%d)",
+            "%s knows this node with another data folder: either that peer is behind, or "
+            "you must remove this node from the cluster before adding it with its new "
+            "folder (%d)",
             peer,
             times,
         )

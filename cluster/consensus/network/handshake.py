@@ -1,8 +1,8 @@
-"""Proves the cluster secret in both directions before anything else of a stranger is parsed.
+"""Mutual challenge-response authentication with the cluster secret, before any frame is parsed.
 
-Each side sends a fixed-size greeting with a fresh nonce, then an HMAC over both nonces and its own
-part in the exchange, so neither an old recording nor a reflected proof is accepted. It does not
-encrypt: that is the job of TLS.
+Each side sends a fixed-size greeting with a fresh nonce, then an HMAC over both nonces and its
+role. This rejects replayed and reflected proofs. The handshake does not encrypt; use TLS for
+that.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import os
 MAGIC = b"QRTRAFT1"
 NONCE_BYTES = 32
 PROOF_BYTES = 32
-TLS_RECORDS = (b"\x16\x03", b"\x15\x03")  # how a TLS handshake and its refusal begin
+TLS_RECORDS = (b"\x16\x03", b"\x15\x03")  # The first bytes of a TLS handshake and of a TLS alert.
 GREETING_BYTES = len(MAGIC) + NONCE_BYTES
 
 
 class HandshakeError(Exception):
-    """The stranger is not a member; `reason` is a counter name."""
+    """The peer was not accepted as a member; `reason` is a counter name."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -26,9 +26,10 @@ class HandshakeError(Exception):
 
 
 class Handshake:
-    """Sans-I/O: `begin()` and `feed()` return bytes to send; `rest` is set when it is over.
+    """One side of the handshake, without I/O. `begin()` and `feed()` return the bytes to send. On
+    success, `rest` holds any bytes received after the handshake.
 
-    The dialer proves first, so a node never hands a proof to somebody who has shown none.
+    The dialer proves itself first, so a listener never gives a proof to an unauthenticated peer.
     """
 
     def __init__(self, key: bytes, *, is_dialer: bool, nonce: bytes | None = None) -> None:
@@ -43,7 +44,7 @@ class Handshake:
         return MAGIC + self._own if self._is_dialer else b""
 
     def feed(self, data: bytes) -> bytes:
-        """What to answer; HandshakeError ends the connection."""
+        """Consume received bytes and return the reply. On HandshakeError, close the connection."""
         self._buffer += data
         answer = b""
         if not self._theirs:

@@ -1,7 +1,7 @@
-"""One TCP connection to another member: handshake, frames, nothing about Raft.
+"""One TCP connection to another member: the handshake and framing, without Raft logic.
 
-A link lives through greeting -> hello -> up -> closed and never goes back; a new connection is a
-new link with a higher epoch, so a frame of an old one can be told apart.
+A link moves through the states GREETING, HELLO, UP and CLOSED, and never goes back. A reconnect
+creates a new link with a higher epoch, so that frames from the old link can be recognized.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.consensus.link")
 
 WRITE_HIGH_BYTES = 4 << 20
-WRITE_DROP_BYTES = 96 << 20  # a peer that lets so much pile up is cut off
-FULL_READ_BYTES = 256_000  # uvloop takes no more from a socket at a time
+WRITE_DROP_BYTES = 96 << 20  # A peer is disconnected if its write buffer exceeds this.
+FULL_READ_BYTES = 256_000  # uvloop reads at most this much from a socket at a time.
 UNACKNOWLEDGED_MAX_MS = 2000
 JOIN_BYTES = 16 << 10  # small frames are joined into one write
 
@@ -52,12 +52,12 @@ class LinkState(enum.Enum):
 
 
 class Link(asyncio.Protocol):
-    """Both dialed and accepted connections; `peer` is known once the hello was accepted."""
+    """A dialed or accepted peer connection. `peer` is set once its `Hello` has arrived."""
 
     def __init__(self, mesh: Mesh, key: bytes, dialed: str | None) -> None:
         self._mesh = mesh
         self._transport: asyncio.Transport | None = None
-        self._decoder = FrameDecoder(HEAD_BYTES_MAX)  # room for a hello; a member may say more
+        self._decoder = FrameDecoder(HEAD_BYTES_MAX)  # The limit is raised after a valid Hello.
         self.dialed = dialed
         self.source = ""  # the address an accepted connection came from
         self.certified: frozenset[str] | None = None  # the ids in its certificate, with TLS
@@ -66,10 +66,10 @@ class Link(asyncio.Protocol):
         self.peer = ""
         self.epoch = 0
         self.hello: Hello | None = None
-        self.said: str | None = None  # of this node's own life
+        self.said: str | None = None  # The incarnation id that this node last sent.
         self.writable = True
         self.last_read = mesh.clock()
-        self.has_written = False  # since somebody looked last
+        self.has_written = False  # Whether anything was sent since the last keep-alive check.
         self.closed = asyncio.get_running_loop().create_future()
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -82,7 +82,7 @@ class Link(asyncio.Protocol):
         return self._decoder.is_inside_frame
 
     def expect_handshake(self) -> None:
-        """From now on there is a limit to how long the other side may take."""
+        """Start the handshake timeout."""
         self._deadline = asyncio.get_running_loop().call_later(
             self._mesh.handshake_timeout_s, self._give_up
         )
@@ -106,9 +106,9 @@ class Link(asyncio.Protocol):
             self._transport.write(greeting)
 
     def _tune(self) -> None:
-        """No delay for small frames, and no long faith in a wire that does not acknowledge: after a
-        cut TCP would back off for longer than the cut lasted, a new connection is there at once.
-        A peer that only sleeps is not meant: its kernel acknowledges."""
+        """Disable Nagle's algorithm and set a short timeout for unacknowledged data. After a
+        partition, TCP would back off for longer than the partition lasted, while reconnecting is
+        immediate. A paused peer is not affected, because its kernel still acknowledges."""
         assert self._transport is not None
         sock = self._transport.get_extra_info("socket")
         if sock is None:
@@ -130,7 +130,7 @@ class Link(asyncio.Protocol):
             self.close(error.reason)
 
     def greet(self) -> None:
-        """Says who this node is."""
+        """Send this node's `Hello`."""
         hello = self._mesh.hello()
         self.said = hello.life
         self.send(hello)
@@ -159,7 +159,7 @@ class Link(asyncio.Protocol):
             return
         if len(data) < FULL_READ_BYTES:
             mesh.arrived()
-        else:  # the loop reads on at once, dozens of times: nobody else would run between them
+        else:  # More data follows at once. Handling each read here would starve other callbacks.
             mesh.wake()
 
     def _introduce(self, message: Message) -> None:
@@ -167,11 +167,11 @@ class Link(asyncio.Protocol):
             self._mesh.refused(self, message.reason)
             raise HandshakeError("refused_by_peer")
         if self.state is LinkState.HELLO:
-            self._meet(message)
+            self._handle_hello(message)
         elif isinstance(message, Hello):
-            self._meet_again(message)
+            self._handle_repeated_hello(message)
 
-    def _meet(self, message: Message) -> None:
+    def _handle_hello(self, message: Message) -> None:
         if not isinstance(message, Hello):
             raise HandshakeError("no_hello")
         self.hello = message
@@ -190,19 +190,21 @@ class Link(asyncio.Protocol):
         self._decoder.bytes_max = FRAME_BYTES_MAX
         self._mesh.link_up(self)
 
-    def _meet_again(self, hello: Hello) -> None:
-        """Only the life may be another than before: that folder has met a leader since."""
+    def _handle_repeated_hello(self, hello: Hello) -> None:
+        """Handle a repeated `Hello`, in which only the peer's incarnation id may have changed."""
         assert self.hello is not None
         self.hello = msgspec.structs.replace(self.hello, life=hello.life)
         self._mesh.look_again()
 
     def tell_life(self, life: str) -> None:
-        """If it is another one than the other side has heard; an earlier release does not care."""
+        """Resend `Hello` if this node's incarnation id changed and the peer's release supports
+        it."""
         if self.said != life and self.hello is not None and self.hello.life is not None:
             self.greet()
 
     def refuse(self, reason: str) -> None:
-        """Says why, then closes; a node that asks for an introduction is told who answers it."""
+        """Close the link, first sending the reason if the peer needs it, or `Hello` to a joining
+        node."""
         if reason == "introduction" and self.dialed is None:
             self.send(self._mesh.hello())
         elif reason in TOLD:
@@ -213,7 +215,8 @@ class Link(asyncio.Protocol):
             transport.close()  # unlike abort(), lets the last frame out
 
     def send(self, message: Message, blob: Blob = EMPTY) -> bool:
-        """False when the link is closed or hopelessly full (then it is closed)."""
+        """Send a message. Return False if the link is closed, or is closed now because of
+        overflow."""
         transport = self._transport
         if transport is None or self.state is LinkState.CLOSED:
             return False

@@ -1,7 +1,7 @@
-"""The port on which members are awaited: taken early, kept whatever happens, one socket at a time.
+"""The listening socket for connections from other members.
 
-Accepts by itself, because a server of the event loop gives up listening for a while when file
-descriptors run out (C12), and counts nothing that is still in its TLS handshake.
+This module accepts connections itself. An asyncio server stops listening for a while when file
+descriptors run out (C12), and cannot count connections that are still in their TLS handshake.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ Welcome = Callable[[socket.socket, str], None]
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """("host", port); ConsensusStartError names an address that is none."""
+    """Split an address into (host, port). Raises ConsensusStartError if it is invalid."""
     host, separator, port = address.rpartition(":")
     if not (separator and port.isascii() and port.isdigit()) or int(port) > 65535:
         raise ConsensusStartError(f"{address!r} is not an address; write host:port")
     host = host.strip("[]")
     try:
-        host.encode("idna")  # else the resolver raises it in the task that dials, unseen
+        host.encode("idna")  # Otherwise the error would be raised unnoticed in the dialing task.
     except UnicodeError as error:
         raise ConsensusStartError(f"{host!r} in {address!r} is not a host name") from error
     return host, int(port)
@@ -47,7 +47,8 @@ def is_loopback(host: str) -> bool:
 
 
 class Listener:
-    """`protected` says that strangers are kept out by a secret or by TLS."""
+    """Binds the Raft port and accepts connections. Unless `protected` (by a secret or TLS), it
+    binds only to loopback addresses."""
 
     def __init__(self, address: str, counters: Counters, *, protected: bool) -> None:
         self._address = address
@@ -82,7 +83,8 @@ class Listener:
             ) from error
 
     def _refuse_exposure(self, host: str) -> None:
-        """What a name means is known only here: even "localhost" is what /etc/hosts says."""
+        """Refuse an unprotected non-loopback address. This checks the resolved address, because
+        even "localhost" depends on /etc/hosts."""
         if self._protected or is_loopback(host):
             return
         raise ConsensusStartError(
@@ -97,7 +99,7 @@ class Listener:
         self._resume()
 
     def release(self) -> None:
-        """Gives the port back, at whatever stage."""
+        """Close the listening socket, if there is one."""
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
@@ -114,7 +116,7 @@ class Listener:
             self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        """A few at a time: a flood of strangers takes turns with everything else."""
+        """Accept a limited number of connections, so that a flood cannot starve the event loop."""
         for _ in range(ACCEPTED_AT_ONCE):
             if self._socket is None:
                 return
@@ -126,12 +128,14 @@ class Listener:
                 self._failed(error)
                 return
             accepted.setblocking(False)
-            with contextlib.suppress(OSError):  # gone already: its reader will find out
+            # If the connection is already closed, its reader will notice.
+            with contextlib.suppress(OSError):
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._welcome(accepted, str(address[0]))
 
     def _failed(self, error: OSError) -> None:
-        """Nothing here stops the listening: who waits in the backlog gets in later."""
+        """Count an accept error, and pause briefly if resources ran out. Listening always
+        resumes."""
         name = f"accept_{errno.errorcode.get(error.errno or 0, 'unknown').lower()}"
         self._counters.errors[name] += 1
         if error.errno not in OUT_OF_RESOURCES:

@@ -1,7 +1,7 @@
-"""The connections to all other members, and what arrives over them, in order, as events.
+"""Keeps a connection to every other member, and delivers their messages as ordered events.
 
-Both sides dial, so a link comes back as soon as either notices; of two links the one dialed by the
-smaller node id stays. It carries messages and keeps links alive; their meaning is not its business.
+Both sides dial, so a link is restored as soon as either notices that it is down. If two links
+result, the one dialed by the smaller node id is kept. The mesh does not interpret Raft messages.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ REDIAL_MAX_S = 0.5
 CONNECT_TIMEOUT_S = 1.0
 PING_AFTER_S = 0.5
 SILENCE_MAX_S = 10.0
-TWIN_SILENCE_S = 1.2  # more than two pings: whoever said nothing for so long may be replaced
+# After this silence (over two pings), a new process with the same id may replace a link.
+TWIN_SILENCE_S = 1.2
 CERTIFICATES_EVERY_S = 5.0
 BOOT_BYTES = 8
 INTRODUCE_EVERY_S = 0.5
@@ -71,7 +72,7 @@ Event = Connected | Disconnected | Received | Refused
 
 
 class Network(Protocol):
-    """What the core asks of a network; the simulation brings its own."""
+    """The network interface that `Core` uses. Simulations implement it too."""
 
     inbox: deque[Event]
 
@@ -83,13 +84,13 @@ class Network(Protocol):
         """The data folder id of a connected peer, or of this node itself; "" if unknown."""
 
     def life_of(self, peer: str) -> str | None:
-        """The life of the cluster that a connected peer's folder is of, as it said last."""
+        """Return the incarnation id that a connected peer last reported."""
 
     def tell_life(self, life: str) -> None:
-        """What this node says of its own folder from now on, also to whom it is connected with."""
+        """Set this node's incarnation id, and send it to connected peers."""
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
-        """Whom to stay connected with from now on."""
+        """Set the peers to stay connected to."""
 
 
 class Mesh:
@@ -159,13 +160,15 @@ class Mesh:
             if not self._introduced.done():
                 if waited % INTRODUCE_SAY_S == 0:
                     names = ", ".join(self._config.peers)
-                    logger.warning("none of %s answers; trying on", names)
+                    logger.warning(
+                        "cannot join the cluster yet: none of %s answers; still trying", names
+                    )
                 waited += INTRODUCE_EVERY_S
                 await asyncio.sleep(INTRODUCE_EVERY_S)
         return self._introduced.result()
 
     def identify(self, cluster_id: bytes, folder_id: str) -> None:
-        """Told before `start()`: what this node says of itself."""
+        """Set the ids that this node presents to peers. Call this before `start()`."""
         self._cluster_id = cluster_id
         self._folder_id = folder_id
 
@@ -246,7 +249,8 @@ class Mesh:
         return link is not None and link.writable
 
     def is_receiving(self, peer: str) -> bool:
-        """Part of a frame came from the peer within the last moments."""
+        """Return whether a frame from the peer is partly received and data arrived in the last 250
+        ms."""
         link = self._links.get(peer)
         return link is not None and link.is_receiving and self.clock() - link.last_read < 0.25
 
@@ -260,7 +264,7 @@ class Mesh:
     # Called by links -----------------------------------------------------------------------
 
     def look_again(self) -> None:
-        """Whose link was in order may not be wanted any more."""
+        """Validate all connected peers again, and close the links that are no longer allowed."""
         for peer, link in list(self._links.items()):
             if refusal := self._refusal(peer):
                 link.refuse(refusal)
@@ -278,13 +282,14 @@ class Mesh:
         )
 
     def judge(self, link: Link) -> str:
-        """Why this link is not wanted, or "": membership first, then which of two links stays."""
+        """Return the reason to reject a new link, or "". This checks the peer's identity first, and
+        then chooses between duplicate links."""
         hello = link.hello
         assert hello is not None
         if hello.protocol != PROTOCOL:
             return "other_protocol"
         if not self._cluster_id:
-            return self._meet_first(hello)
+            return self._learn_cluster_id(hello)
         if hello.cluster_id != self._cluster_id:
             return "other_cluster" if hello.cluster_id else "introduction"
         if hello.node_id == self.node_id:
@@ -297,7 +302,7 @@ class Mesh:
         if current is None or current.hello is None:
             return ""
         if current.hello.boot_id != hello.boot_id:
-            # A process that died has closed its link, or is silent at least: this one is alive.
+            # If the old process had died, its link would be closed or silent.
             alive = self.clock() - current.last_read < TWIN_SILENCE_S
             return "same_id_twice" if alive else ""
         preferred = min(self.node_id, hello.node_id)
@@ -305,14 +310,14 @@ class Mesh:
             return "second_link"
         return ""
 
-    def _meet_first(self, hello: Hello) -> str:
-        """This node waits to be added: any member may tell it the cluster's id."""
+    def _learn_cluster_id(self, hello: Hello) -> str:
+        """Learn the cluster id from a member's `Hello`, while this node waits to be added."""
         if self._introduced is not None and not self._introduced.done() and hello.cluster_id:
             self._introduced.set_result(hello.cluster_id)
         return "introduction"
 
     def refused(self, link: Link, reason: str) -> None:
-        """The peer closes this connection and says why."""
+        """Queue a `Refused` event for a peer that rejected this connection."""
         if reason in TOLD:
             self.inbox.append(Refused(link.dialed or link.peer, reason))
             self.wake()
@@ -355,7 +360,8 @@ class Mesh:
     # Tasks ---------------------------------------------------------------------------------
 
     async def _keep_dialed(self, peer: str) -> None:
-        """Dials whenever there is no link; the larger id hangs back a little to avoid two links."""
+        """Redial whenever the link is down. The larger id starts later, to avoid duplicate
+        links."""
         delay = REDIAL_MIN_S
         if self.node_id > peer:
             await asyncio.sleep(uniform(REDIAL_MIN_S, 2 * REDIAL_MIN_S))
@@ -364,7 +370,8 @@ class Mesh:
             if link is None:
                 link = await self._dial(peer)
             if link is not None:
-                await asyncio.wait([link.closed])  # unlike await, leaves it uncancelled
+                # Unlike a plain await, this does not cancel the future.
+                await asyncio.wait([link.closed])
                 if link.epoch:
                     delay = REDIAL_MIN_S
             await asyncio.sleep(uniform(delay / 2, delay))
@@ -393,19 +400,19 @@ class Mesh:
         except ssl.SSLError as error:
             link.close(reason_of(error))
         except (ConnectionResetError, ConnectionAbortedError):
-            link.close("hung_up")  # as a TLS listener does without a word
+            link.close("hung_up")  # A TLS listener resets the connection without a reason.
         except (OSError, TimeoutError):
-            self._dialing.discard(link)  # nobody is there: that is no news
+            self._dialing.discard(link)  # An unreachable peer is not worth reporting.
             return False
         return True
 
     def _welcome(self, accepted: socket.socket, address: str) -> None:
-        """A place in the waiting room from the first moment on: TLS alone can take seconds."""
+        """Register an accepted socket as pending at once, as the TLS handshake can take seconds."""
         link = Link(self, self._key, None)
         link.source = address
-        leaves = self._pending.add(link, source_of(address))
-        if leaves is not None:
-            leaves.close("too_many_strangers")
+        evicted = self._pending.add(link, source_of(address))
+        if evicted is not None:
+            evicted.close("too_many_strangers")
         link.expect_handshake()
         task = asyncio.create_task(self._greet(link, accepted))
         link.closed.add_done_callback(lambda _: task.cancel())
@@ -424,7 +431,7 @@ class Mesh:
                 accepted.close()
 
     async def _keep_alive(self) -> None:
-        """Pings idle links and cuts silent ones, unless this node itself was asleep."""
+        """Ping idle links, and close silent ones unless this node itself was stalled."""
         expected = self.clock() + PING_AFTER_S
         while True:
             await asyncio.sleep(PING_AFTER_S)

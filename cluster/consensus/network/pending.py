@@ -1,7 +1,7 @@
-"""Where accepted connections wait until they have proved that they are members.
+"""A bounded set of accepted connections that have not yet authenticated.
 
-Bounded, and fair by source: when it is full, the oldest of the most siblingsed source has to leave.
-Whoever floods the port from a few addresses pushes out only itself, so a member still gets in.
+When the set is full, the oldest connection of the source with the most connections is evicted. A
+flood from a few addresses thus evicts only its own connections, and members can still connect.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def source_of(address: str) -> str:
-    """What counts as one sender: an IPv4 address, or the network of an IPv6 one."""
+    """Return the source that an address counts as: its IPv4 address or its IPv6 /64 network."""
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -40,7 +40,7 @@ class PendingConnections(Generic[T]):
         return list(self._source_of)
 
     def add(self, connection: T, source: str) -> T | None:
-        """Returns the one that has to be closed for it, if they are too many."""
+        """Add a connection. If that exceeds the limit, return the evicted connection to close."""
         self._source_of[connection] = source
         self._sources.setdefault(source, {})[connection] = None
         if len(self._source_of) <= self._limit:
@@ -51,7 +51,7 @@ class PendingConnections(Generic[T]):
         return oldest
 
     def remove(self, connection: T) -> None:
-        """Does nothing if it is not among them."""
+        """Remove a connection if it is present."""
         source = self._source_of.pop(connection, None)
         if source is None:
             return

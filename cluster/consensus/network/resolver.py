@@ -1,7 +1,7 @@
-"""Host names to addresses, without ever holding up the loop or its shared threads.
+"""Resolves host names without blocking the event loop or its shared thread pool.
 
-A name server that does not answer keeps one thread per name busy, not one per attempt; meanwhile
-the addresses of the last good answer are used, so links come back even while names do not resolve.
+An unresponsive DNS server ties up one thread per name, not one per attempt. Meanwhile the last
+successful result is used, so links can reconnect during a DNS outage.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import ipaddress
 import socket
 import threading
 
-PATIENCE_S = 0.5  # with older addresses at hand, no longer than this
+CACHED_TIMEOUT_S = 0.5  # The longest wait for DNS when a cached result exists.
 
 
 def known_without_asking(host: str) -> list[str] | None:
@@ -26,21 +26,21 @@ def known_without_asking(host: str) -> list[str] | None:
 
 
 class Resolver:
-    """Lives on one loop."""
+    """A caching DNS resolver for use on one event loop."""
 
     def __init__(self) -> None:
         self._asked: dict[str, asyncio.Future[list[str]]] = {}
         self._found: dict[str, list[str]] = {}
 
     async def addresses(self, host: str) -> list[str]:
-        """At least one; OSError when the name does not resolve and never did."""
+        """Return the host's addresses. Raises OSError if the lookup fails and nothing is cached."""
         known = known_without_asking(host)
         if known is not None:
             return known
         answer = self._asked.get(host) or self._ask(host)
         older = self._found.get(host)
         try:
-            async with asyncio.timeout(PATIENCE_S if older else None):
+            async with asyncio.timeout(CACHED_TIMEOUT_S if older else None):
                 await asyncio.wait((answer,))  # `shield` logs errors that come after the timeout
                 return answer.result()
         except (OSError, TimeoutError):
@@ -69,12 +69,12 @@ class Resolver:
                 found = look_up(host)
             except OSError as error:
                 failure = error
-            except UnicodeError as error:  # a name that no name server could be asked for
+            except UnicodeError as error:  # The name is not valid for DNS.
                 failure = OSError(f"{host!r} is not a host name: {error}")
             with contextlib.suppress(RuntimeError):  # the loop is gone
                 loop.call_soon_threadsafe(finish, found, failure)
 
-        # A daemon, not of a pool: a hanging name server must not hold up the end of the process.
+        # A daemon thread, because a hung lookup in a pool would block the process from exiting.
         threading.Thread(target=work, name=f"resolve {host}", daemon=True).start()
         return answer
 

@@ -1,8 +1,8 @@
-"""Mutual TLS between members: whose certificate this is, and why one is refused.
+"""Mutual TLS between members: loads and checks certificates, and explains failures.
 
-Both sides show a certificate of the cluster's own authority, and the id that a node claims must be
-in it as `quorate://node/<id>`: an authority that also certifies other things gives those no vote.
-Files are read again when they change; links that stand are left alone.
+Both sides present a certificate from the cluster's CA. It must contain the node's id as the URI
+`quorate://node/<id>`, so other certificates from the same CA cannot act as members. Changed files
+are reloaded, without affecting established links.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ logger = logging.getLogger("quorate.consensus.tls")
 NODE_URI = "quorate://node/"
 EXPIRY_WARNING = timedelta(days=21)
 
-# What the ssl module says, in our words; the first that occurs in its text is taken.
+# Maps text in an ssl error to a counter name. The first match wins.
 _REASONS = (
     ("PEER_DID_NOT_RETURN_A_CERTIFICATE", "tls_no_certificate"),
     ("certificate has expired", "tls_expired"),
@@ -52,7 +52,7 @@ def node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:
 
 
 def reason_of(error: BaseException) -> str:
-    """A counter's name for a handshake that failed."""
+    """Return the counter name for a failed TLS handshake."""
     text = str(error)
     if isinstance(error, ssl.SSLError):
         return next((reason for mark, reason in _REASONS if mark in text), "tls_failed")
@@ -60,14 +60,14 @@ def reason_of(error: BaseException) -> str:
 
 
 def check_tls(files: TlsFiles, node_id: str) -> None:
-    """Raises ConsensusStartError, before anything else of a start has left a trace."""
+    """Validate the TLS files without side effects. Raises ConsensusStartError."""
     Certificates(files, node_id)
 
 
 def read_stamps(
     files: Iterable[tuple[str, Path | str]], error_type: type[Exception]
 ) -> tuple[tuple[int, int, int], ...]:
-    """What shows that one of these files was replaced, each with the name of its setting."""
+    """Return (inode, size, mtime) of each (setting name, path), to detect replaced files."""
     stamps = []
     for setting, path in files:
         try:
@@ -82,14 +82,14 @@ def read_stamps(
 
 
 class Certificates:
-    """The contexts for both directions, checked as a whole before they are used."""
+    """This node's server and client TLS contexts, which are validated together before use."""
 
     def __init__(self, files: TlsFiles, node_id: str) -> None:
-        """ConsensusStartError names the file, the setting and the fix."""
+        """Load the files. Raises ConsensusStartError, naming the file, the setting and the fix."""
         self._files = files
         self._node_id = node_id
         self._stamps: tuple[tuple[int, int, int], ...] = ()
-        self._complained = ""
+        self._last_error = ""
         self._warned = datetime.min.replace(tzinfo=UTC)
         self.expires = self._warned
         self._load()
@@ -103,17 +103,18 @@ class Certificates:
         return self._client
 
     def refresh(self) -> bool:
-        """Takes over changed files; bad ones are complained about once and the old ones kept."""
+        """Reload changed files and return True. Invalid files are logged once, and the old ones
+        stay."""
         try:
             if read_stamps(self._named(), ConsensusStartError) == self._stamps:
                 return False
             self._load()
         except ConsensusStartError as error:
-            if str(error) != self._complained:
+            if str(error) != self._last_error:
                 logger.error("the changed certificate is not used: %s", error)
-            self._complained = str(error)
+            self._last_error = str(error)
             return False
-        self._complained = ""
+        self._last_error = ""
         logger.info("new certificate, valid until %s", f"{self.expires:%Y-%m-%d %H:%M} UTC")
         return True
 
@@ -122,13 +123,13 @@ class Certificates:
         return round(left / timedelta(days=1), 2)
 
     def warn_of_expiry(self, now: datetime | None = None) -> bool:
-        """Once a day while the certificate is about to expire."""
+        """Log a warning, at most once a day, if the certificate expires soon."""
         now = now or datetime.now(UTC)
         if self.expires - now > EXPIRY_WARNING or now - self._warned < timedelta(days=1):
             return False
         self._warned = now
         logger.warning(
-            "%s expires in %.1f days: replace it, it is read without a restart",
+            "%s expires in %.1f days: replace it; the node reloads it without a restart",
             self._files.cert,
             self.days_left(now),
         )
@@ -138,7 +139,7 @@ class Certificates:
         self._stamps = read_stamps(self._named(), ConsensusStartError)
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
-        certificate = self._show_to_itself(server, client)
+        certificate = self._handshake_with_self(server, client)
         if self._node_id not in node_ids(certificate):
             found = ", ".join(sorted(node_ids(certificate))) or "no node"
             raise ConsensusStartError(
@@ -163,11 +164,11 @@ class Certificates:
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3  # all members are of our own making
+        context.minimum_version = ssl.TLSVersion.TLSv1_3  # All peers are Quorate nodes.
         context.check_hostname = False  # the node id is checked instead: addresses may be aliases
         context.verify_mode = ssl.CERT_REQUIRED
         if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # nothing is resumed, so that every link proves itself anew
+            context.num_tickets = 0  # Without session resumption, every link is fully verified.
         files = self._files
         try:
             context.load_verify_locations(files.ca)
@@ -194,12 +195,15 @@ class Certificates:
         if isinstance(error, ValueError):
             return f"raft_tls_key = '{files.key}': {text}"
         return (
-            f"raft_tls_cert = '{files.cert}' and raft_tls_key = '{files.key}' are no certificate "
-            f"and its key in PEM form ({text})"
+            f"raft_tls_cert = '{files.cert}' and raft_tls_key = '{files.key}' are not a "
+            f"certificate and its key in PEM form ({text})"
         )
 
-    def _show_to_itself(self, server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-        """A handshake in memory: what the others will object to is found before they see it."""
+    def _handshake_with_self(
+        self, server: ssl.SSLContext, client: ssl.SSLContext
+    ) -> dict[str, Any]:
+        """Run a handshake with this node's own contexts, in memory, to find what peers would
+        reject."""
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         listener = server.wrap_bio(up, down, server_side=True)
         dialer = client.wrap_bio(down, up, server_side=False)
@@ -226,10 +230,13 @@ class Certificates:
 
 
 def _refuse_password() -> str:
-    raise ValueError("is protected by a password, which nobody can type at a restart; remove it")
+    raise ValueError(
+        "is protected by a password, which cannot be entered at a restart; remove the "
+        "password from the key"
+    )
 
 
 def _text(error: Exception) -> str:
-    """The library's words without the place in its source."""
+    """Return an ssl error's text without its library prefix and source location."""
     text = str(getattr(error, "strerror", None) or error)
     return re.sub(r"^\[[^]]*\] | \(_ssl\.c.*$", "", text)

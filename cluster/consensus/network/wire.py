@@ -20,19 +20,20 @@ from cluster.fast_zlib import crc32
 PROTOCOL = 2
 FRAME = struct.Struct("<IIII")  # head length, blob length, crc of head, crc of blob
 FRAME_HEAD_BYTES = FRAME.size
-CHECKED = struct.Struct("<III")  # of a frame's beginning, all but the checksum itself
+CHECKED = struct.Struct("<III")  # The fields of the frame header that the head's CRC covers.
 FRAME_BYTES_MAX = 32 << 20
 HEAD_BYTES_MAX = 64 << 10
 NUMBER_MAX = 1 << 62  # far beyond any log, far below where files and formats overflow
 Natural = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 ENTRY_HEAD = struct.Struct("<QI")  # term, length
-Part = bytes | memoryview  # of what has arrived: it is not copied for whoever looks at it
+Part = bytes | memoryview  # Received bytes, possibly a view that avoids a copy.
 
 
 class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
-    """First frame of each side, after the secret was proved; said again when its life has a name.
+    """Identifies a node. It is each side's first frame, and is resent when the incarnation id
+    changes.
 
-    A node that waits to be added knows no `cluster_id` yet; it sends an empty one to be told.
+    A joining node sends an empty `cluster_id` to ask for the real one.
     """
 
     protocol: Natural
@@ -41,7 +42,8 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     folder_id: str
     boot_id: bytes
     meta: dict[str, str]
-    life: str | None = None  # see `incarnation.py`; an earlier release says nothing of it
+    # The incarnation id (see `incarnation.py`); None from an earlier release.
+    life: str | None = None
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
@@ -49,10 +51,10 @@ class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
 
 
 class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
-    """Entries after (prev_index, prev_term); an empty one is the heartbeat.
+    """Raft's AppendEntries, for entries after (prev_index, prev_term). A heartbeat has none.
 
-    `life`, here and below, is that of the sender's log, committed or not: see
-    `MemberList.life_of_log`. None if an earlier release sent this.
+    In this and the following messages, `life` is the incarnation id in the sender's log, committed
+    or not (see `MemberList.life_of_log`). It is None from an earlier release.
     """
 
     term: Natural
@@ -65,7 +67,8 @@ class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
 
 
 class AppendReply(msgspec.Struct, tag=4, array_like=True, frozen=True):
-    """`next_index - 1` is durable and matches if `success`; `reset` asks to go back there."""
+    """The reply to `Append`. With `success`, the log matches and is durable up to `next_index - 1`.
+    With `reset`, the leader should resend from `next_index`."""
 
     term: Natural
     seq: Natural
@@ -111,7 +114,7 @@ class TimeoutNow(msgspec.Struct, tag=10, array_like=True, frozen=True):
 
 
 class SnapshotChunk(msgspec.Struct, tag=11, array_like=True, frozen=True):
-    """A piece of the snapshot file at `offset`; an empty one asks how far the receiver is."""
+    """A part of a snapshot file at `offset`. An empty chunk asks for the receiver's offset."""
 
     term: Natural
     seq: Natural
@@ -122,7 +125,7 @@ class SnapshotChunk(msgspec.Struct, tag=11, array_like=True, frozen=True):
 
 
 class SnapshotReply(msgspec.Struct, tag=12, array_like=True, frozen=True):
-    """The receiver has everything below `offset`."""
+    """Acknowledges all bytes of a snapshot file below `offset`."""
 
     term: Natural
     seq: Natural
@@ -131,7 +134,7 @@ class SnapshotReply(msgspec.Struct, tag=12, array_like=True, frozen=True):
 
 
 class NoSpace(msgspec.Struct, tag=30, array_like=True, frozen=True):
-    """The disk of the sender is full: it took nothing."""
+    """Tells the leader that the sender's disk is full and it stored nothing."""
 
     term: Natural
 
@@ -144,7 +147,7 @@ class ReadPing(msgspec.Struct, tag=13, array_like=True, frozen=True):
 
 
 class ReadPong(msgspec.Struct, tag=14, array_like=True, frozen=True):
-    """Said only by who is in that term and follows the one who asked."""
+    """Confirms a `ReadPing`. Only a follower of that leader in that term sends it."""
 
     term: Natural
     seq: Natural
@@ -157,7 +160,8 @@ class ReadAsk(msgspec.Struct, tag=15, array_like=True, frozen=True):
 
 
 class ReadAnswer(msgspec.Struct, tag=16, array_like=True, frozen=True):
-    """Everything committed before the question is at or below `index`; 0: ask somebody else."""
+    """The read index, which covers everything committed before the `ReadAsk`. An index of 0 means
+    that the sender is not the leader."""
 
     seq: Natural
     index: Natural
@@ -225,8 +229,8 @@ _latest: tuple[Message, int, bytes] = (Ping(), -1, b"")
 
 
 def encode_frame(message: Message, blob: Blob = EMPTY) -> bytes:
-    """The frame up to the blob; the caller writes `blob.parts` after it. What goes to several, one
-    after the other, is encoded once."""
+    """Encode a frame's header and message; the caller writes `blob.parts` after it. The last result
+    is cached, so a message for several peers is encoded once."""
     global _latest
     latest, blob_crc, frame = _latest
     if message is latest and blob_crc == blob.crc:
@@ -245,15 +249,15 @@ class FrameDecoder:
     """Turns a byte stream into (message, blob) pairs; FrameError ends the stream."""
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
-        self._parts: list[bytes] = []  # of a frame that is not complete
-        self._missing = 0  # of its bytes, as far as its length is known
+        self._parts: list[bytes] = []  # The bytes of an incomplete frame.
+        self._missing = 0  # How many more bytes that frame is known to need.
         self.bytes_max = bytes_max
 
     def feed(self, data: bytes) -> list[tuple[Message, Part]]:
         return list(self.frames(data))
 
     def frames(self, data: bytes) -> Iterator[tuple[Message, Part]]:
-        """One by one: the first may decide how much the next may hold."""
+        """Yield frames lazily, because handling one may change `bytes_max` for the next."""
         if self._parts:
             self._parts.append(data)
             self._missing -= len(data)
@@ -288,12 +292,12 @@ class FrameDecoder:
 
     @property
     def is_inside_frame(self) -> bool:
-        """A large frame is arriving: the sender lives even if nothing complete came yet."""
+        """True while a frame is partly received, which shows that the sender is alive."""
         return bool(self._parts)
 
 
 def encode_entries(entries: list[Entry]) -> Blob:
-    """Commands are passed on untouched; indexes follow from the append's `prev_index`."""
+    """Encode entries without copying commands. Indexes follow from the append's `prev_index`."""
     parts: list[bytes] = []
     for command, _, term in entries:
         parts.append(ENTRY_HEAD.pack(term, len(command)))
@@ -302,7 +306,7 @@ def encode_entries(entries: list[Entry]) -> Blob:
 
 
 def decode_entries(blob: Part, count: int, first_index: int) -> list[Entry]:
-    """FrameError unless the blob holds exactly `count` entries."""
+    """Decode an append's entries. Raises FrameError unless there are exactly `count`."""
     entries: list[Entry] = []
     offset = 0
     for index in range(first_index, first_index + count):

@@ -1,7 +1,8 @@
-"""The follower's side of replication: what a leader sends is checked, cut to size, then believed.
+"""The follower's side of replication: validates the leader's appends and replies to them.
 
-The engine would truncate its log on every append and commit on every snapshot chunk (A1, A2); here
-each message is turned into one that it handles correctly, and the answer is given for it.
+pysyncobj would truncate the log on every append and commit on every snapshot chunk (A1, A2).
+This module rewrites each message into one that the engine handles correctly, and sends the reply
+itself.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ class Acceptor:
     counters: Counters
     space: Space
     roster: Roster
-    leader_commit: int = 0  # the highest index that this term's leader called committed
+    leader_commit: int = 0  # The highest commit index that this term's leader reported.
     leader_commit_term: int = 0
-    agreed: int = 0  # up to here the log equals that of this term's leader
-    compared: int = 0  # the same, if it was compared with that from the beginning
+    agreed: int = 0  # The log matches this term's leader up to this index.
+    compared: int = 0  # The log was compared entry by entry with the leader's up to this index.
 
     def __post_init__(self) -> None:
         self._keeps_matching = self.guards.on("a2_keep_matching")
@@ -65,7 +66,7 @@ class Acceptor:
             self.counters.dropped["unsound_entries"] += 1
             return
         self._note_commit(message.term, message.commit_index)
-        if self.space.is_out:  # it is heard, as a heartbeat is
+        if self.space.is_out:  # With a full disk, treat the append as a heartbeat.
             message, entries = msgspec.structs.replace(message, count=0), []
         plan = self._plan(message, entries)
         if plan.fatal is not None:
@@ -76,7 +77,7 @@ class Acceptor:
         if self.roster.is_life_open and self.roster.index <= self.engine.commit_index:
             self.roster.life_is_committed()
         if message.seq == 0:
-            return  # only told the commit index: no answer wanted
+            return  # A commit announcement needs no reply.
         if self.space.is_out:
             self.space.tell(peer)
         if plan.reset_to is not None:
@@ -89,7 +90,7 @@ class Acceptor:
             self._answer_heartbeat(peer, message, plan.matched)
 
     def on_chunk_heard(self, peer: str, message: SnapshotChunk) -> bool:
-        """A chunk is a heartbeat; whether its content is wanted is decided elsewhere."""
+        """Treat a snapshot chunk as a heartbeat. Return whether it came from the current leader."""
         if not self._is_from_leader(peer, message.term):
             return False
         self._note_commit(message.term, message.index)
@@ -101,12 +102,14 @@ class Acceptor:
         return True
 
     def _note_commit(self, term: int, index: int) -> None:
-        """The next leader is believed anew: a wrong claim must not outlive the one who made it."""
+        """Record the leader's commit index. It resets with each term, so a wrong value cannot
+        persist."""
         if term > self.leader_commit_term:
             self.leader_commit_term, self.leader_commit = term, 0
             self.agreed = self.compared = 0
             if self.journal.last_term == term:
-                self.agreed = self.journal.last_index  # this term's leader alone can have sent it
+                # Only this term's leader can have sent that entry.
+                self.agreed = self.journal.last_index
         self.leader_commit = max(self.leader_commit, index)
 
     def _is_from_leader(self, peer: str, term: int) -> bool:
@@ -130,10 +133,13 @@ class Acceptor:
         return self._plan_by_terms(message, entries)
 
     def _plan_from_beginning(self, message: Append, entries: list[Entry]) -> AppendPlan:
-        """Two lives begin with the same state and count the same terms, so entries of both may have
-        the same index and term. That is why a log without a life is compared with each new leader's
-        from the beginning, entry by entry, and gives up whatever differs: no-ops, even committed
-        ones, and a name."""
+        """Plan an append for a log that has no committed incarnation id.
+
+        Two incarnations start from the same state and terms, so different entries can have the
+        same index and term. The log is therefore compared with each new leader's from the start,
+        entry by entry. Whatever differs is discarded, including committed no-ops and an
+        uncommitted id.
+        """
         journal, engine = self.journal, self.engine
         begin, end = journal.first_index, (journal.last_index, journal.last_term)
         compared = max(begin, self.compared)
@@ -168,12 +174,13 @@ class Acceptor:
     def _pass_on(
         self, peer: str, term: int, plan: AppendPlan, commit: int, *, bounded: bool = True
     ) -> None:
-        """The commit index never exceeds what is known to match the leader."""
+        """Pass the planned append to the engine, limiting the commit index to the matched
+        entries."""
         if bounded:
             known = plan.matched if plan.reset_to is None else 0
             commit = min(commit, known)
-        goes_on = plan.prev_index == self.journal.last_index  # and nothing is cut
-        if not goes_on or not self.engine.hear(peer, term, commit, plan.entries):
+        extends_log = plan.prev_index == self.journal.last_index  # The append needs no truncation.
+        if not extends_log or not self.engine.hear(peer, term, commit, plan.entries):
             self.engine.deliver(
                 peer,
                 {
@@ -188,7 +195,8 @@ class Acceptor:
         self.election.heard_leader()
 
     def _answer_heartbeat(self, peer: str, message: Append, matched: int) -> None:
-        """At once, whatever the disk does: claims only what is already durable."""
+        """Reply without waiting for entries to be written, acknowledging only those already
+        durable."""
         journal = self.journal
         if journal.hard_state_generation <= journal.durable_generation:
             claim = min(matched, journal.durable_index)

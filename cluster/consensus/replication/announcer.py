@@ -1,6 +1,7 @@
-"""Tells followers what is committed, so that they have applied it when a late next entry comes.
+"""Sends the commit index to followers when no new entry carries it, so that they apply promptly.
 
-It waits a little: who ends soon, as a short job does, has a next entry that tells the same.
+The announcement is delayed briefly, because another entry often follows and makes it
+unnecessary.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Work = Callable[[], None]
 
 
 def in_a_moment(work: Work) -> None:
-    """After those whom a run has called back just then."""
+    """Run `work` after a short delay, behind the callbacks that are ready by then."""
     loop = asyncio.get_running_loop()
     loop.call_later(ANNOUNCE_AFTER_S, loop.call_soon, work)
 
@@ -43,7 +44,7 @@ class Announcer(Side):
         self._is_planned = False
 
     def look(self) -> None:
-        """At the end of each run."""
+        """Schedule an announcement if the commit index has advanced. Called after each run."""
         commit = self._engine.commit_index
         if not self._engine.is_leader:
             self._announced = commit
@@ -52,7 +53,8 @@ class Announcer(Side):
             self._later(self._announce)
 
     def _announce(self) -> None:
-        """If the next entry is here already, it will tell them, too."""
+        """Send the commit index. While later entries are pending, limit the rate, as they carry it
+        too."""
         self._is_planned = False
         commit, at = self._engine.commit_index, now()
         if commit <= self._announced:

@@ -1,6 +1,6 @@
-"""Applies what is committed, in slices: heartbeats, reads and requests get their turn in between.
+"""Applies committed entries in time slices, so that heartbeats and requests run in between.
 
-A slice ends between two entries or, where the machine lets others run, inside of a long one.
+A slice ends between two entries, or inside a large entry if the state machine yields.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Steps = Generator[None, None, object]
 
 
 class Applier:
-    """Ends the proposals that an applied entry answers."""
+    """Applies committed entries to the state machine and completes their proposals."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Applier:
         guards: Guards,
     ) -> None:
         self._machine = machine
-        self._lets_others_run = machine if isinstance(machine, AppliesInSteps) else None
+        self._stepwise_machine = machine if isinstance(machine, AppliesInSteps) else None
         self._engine = engine
         self._journal = journal
         self._proposals = proposals
@@ -51,17 +51,19 @@ class Applier:
 
     @property
     def is_midway(self) -> bool:
-        """Whether the state is that of no index, as a part of the next entry is in it."""
+        """True while an entry is partly applied."""
         return self._begun is not None
 
     def close(self) -> None:
-        """The node ends, or a snapshot has passed the entry by: it will never be whole."""
+        """Abandon a partly applied entry, because the node stops or a snapshot has superseded
+        it."""
         if self._begun is not None:
-            with suppress(ValueError):  # it is the entry itself that ends the node
+            # The generator is running if the entry itself is stopping the node.
+            with suppress(ValueError):
                 self._begun[1].close()
 
     def apply(self, commit: int) -> None:
-        """Goes on up to the entry `commit`, or until the slice is over."""
+        """Apply entries up to the index `commit`, or until the time slice ends."""
         engine = self._engine
         if self._begun is not None and self._begun[0] <= engine.applied_index:
             self.close()
@@ -70,7 +72,7 @@ class Applier:
         index = engine.applied_index
         if index >= commit:
             return
-        # Whoever waits for the end of an entry that was begun has his turn before the next one.
+        # Return after finishing a resumed entry, so that tasks waiting for it run before the next.
         limit, is_resumed = now() + SLICE_S, self._begun is not None
         while index < commit and self._journal.is_at_hand(index + 1):
             command, index, term = self._journal.entry_at(index + 1)
@@ -90,21 +92,22 @@ class Applier:
                 return
 
     def _steps(self, command: bytes, index: int) -> Steps:
-        """A11, C1: nothing an entry does can stop the log; other command types do not exist."""
+        """Apply one entry, skipping no-ops and configurations. An exception from the state machine
+        becomes the result and does not stop the log (A11, C1)."""
         if command[:1] != COMMAND:
             if command != NO_OP and command[:1] != CONFIG:
                 self._counters.errors["unknown_command"] += 1
             return None
         self._counters.entries_applied += 1
         try:
-            if self._lets_others_run is not None:
-                return (yield from self._lets_others_run.apply_in_steps(command[1:], index))
+            if self._stepwise_machine is not None:
+                return (yield from self._stepwise_machine.apply_in_steps(command[1:], index))
             return self._machine.apply(command[1:], index)
         except MemoryError:
-            raise  # this node's trouble alone: going on would make it differ from the others
+            raise  # This error is local, so continuing would make this replica diverge.
         except Exception as error:
             if not self._guards.on("c1_total_apply"):
                 raise
             self._counters.errors["machine_raised"] += 1
-            logger.exception("the machine raised at entry %d", index)
+            logger.exception("the state machine raised an exception at entry %d", index)
             return error

@@ -1,8 +1,9 @@
-"""When to campaign and whom to let campaign: pre-vote, stickiness, transfer, disconnect hint.
+"""Controls elections: pre-vote, leader stickiness, leadership transfer and fast failover.
 
-The engine counts votes and wins elections; this file only opens and shuts its doors. Raft thesis
-4.2.3 and 9.6; a reply carries the voter's term and a higher one is adopted, else a node with a
-higher term and a shorter log is locked out for ever (etcd #8243, #8501).
+The engine counts votes and changes roles. This module decides when it may campaign and which vote
+requests it sees (Raft thesis 4.2.3 and 9.6). A pre-vote reply carries the voter's term, and a
+higher term is adopted. Otherwise a node with a higher term and a shorter log could be locked out
+forever (etcd #8243, #8501).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from cluster.consensus.network.wire import (
 )
 from cluster.consensus.shared import Shared, Side
 
-NAPS_MAX = 3
+STALL_RESETS_MAX = 3
 
 
 class Election(Side):
@@ -32,12 +33,12 @@ class Election(Side):
         super().__init__(shared)
         self._space = space
         self.last_heard = -math.inf
-        self._naps = 0
+        self._stall_resets = 0
         self._round = 0
         self._granted: set[str] = set()
         self._won = False
         self._asked_to_lead = False  # a transfer: campaign without pre-vote
-        self._is_transfer = False  # the running campaign says so in its requests
+        self._is_transfer = False  # The current campaign's vote requests carry the transfer flag.
         self._asked_in = 0  # the term in which the running round of pre-votes began
         self.promised: tuple[str, int] = ("", 0)
         self._promised_at = -math.inf
@@ -46,26 +47,27 @@ class Election(Side):
     # What the driver tells -----------------------------------------------------------------
 
     def heard_leader(self) -> None:
-        """A valid append of this term's leader: no reason to campaign."""
+        """Record a valid append from the current leader, and abandon any pre-vote."""
         self.last_heard = now()
-        self._naps = 0
+        self._stall_resets = 0
         self._won = False
         self._granted.clear()
 
     def slept(self) -> None:
-        """This node was not scheduled for a while: that is no evidence against the leader."""
+        """Restart the election timeout after this node stalled, as the leader is probably fine."""
         if self._engine.is_leader or self._engine.deadline <= 0:
             return
-        if self._naps < NAPS_MAX:  # on a machine that stutters all the time somebody must campaign
-            self._naps += 1
+        # Limited, so that a constantly stalling host still holds elections.
+        if self._stall_resets < STALL_RESETS_MAX:
+            self._stall_resets += 1
             self._engine.rearm()
-            # Nor is what was granted before: a vote asked for with that would depose whoever was
-            # elected, or simply went on, while this node slept.
+            # Pre-votes from before the stall are stale. Using them could depose a healthy leader.
             self._granted.clear()
             self._won = False
 
     def peer_lost(self, peer: str) -> None:
-        """The leader's connection closed: most likely its process died, so look for a new one."""
+        """Start an election early if the leader's connection closed, as its process has probably
+        died."""
         engine = self._engine
         if engine.leader() != peer or not self._guards.on("disconnect_hint"):
             return
@@ -75,13 +77,13 @@ class Election(Side):
         engine.deadline = min(engine.deadline, hint)
 
     def before_tick(self) -> None:
-        """Stands between a passed deadline and the engine's campaign."""
+        """When the election deadline has passed, decide whether to wait, pre-vote or campaign."""
         engine = self._engine
         if engine.deadline >= now():
             return
         if not self._roster.is_voter or not self._space.may_campaign():
             self._asked_to_lead = self._won = False
-            engine.rearm()  # not (or no more) a voter: a campaign would count nobody's votes right
+            engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return
         self._is_transfer = self._asked_to_lead
         if self._asked_to_lead or self._won or self._roster.is_alone:
@@ -96,11 +98,12 @@ class Election(Side):
             self._counters.elections_started += 1
             return
         engine.rearm()
-        engine.forget_leader()  # not heard for so long: this node does not know who leads
-        self._ask_around()
+        engine.forget_leader()  # After a full timeout, the leader is unknown.
+        self._start_pre_vote()
 
     def is_sticky(self) -> bool:
-        """A leader was heard within the shortest election timeout, or is this node itself."""
+        """Return whether a leader was active within the minimum election timeout. On the leader,
+        that means a majority responded."""
         window = self._config.election_min_ms / 1000
         engine = self._engine
         if not engine.is_leader:
@@ -110,7 +113,7 @@ class Election(Side):
 
     # Pre-vote ----------------------------------------------------------------------------
 
-    def _ask_around(self) -> None:
+    def _start_pre_vote(self) -> None:
         self._round += 1
         self._asked_in = self._engine.term
         self._granted = {self._config.node_id}
@@ -123,7 +126,7 @@ class Election(Side):
             self._send_queue.send(peer, question)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
-        """Answers without changing any state of this node."""
+        """Answer a pre-vote request, without changing this node's term or vote."""
         term = self._engine.term
         rival = self._granted and self._engine.leader() is None and peer < self._config.node_id
         granted = (
@@ -135,7 +138,7 @@ class Election(Side):
         if granted:
             self.promised = (peer, message.term)
             self._promised_at = now()
-            self._make_way(abandon=bool(rival))
+            self._delay_campaign(abandon=bool(rival))
         self._send_queue.say(peer, PreVoteReply(term, message.round, granted))
 
     @property
@@ -143,16 +146,19 @@ class Election(Side):
         return self._journal.last_term, self._journal.last_index
 
     def _end_of(self, peer: str, message: PreVote | RequestVote) -> tuple[int, int]:
-        """Term and index of a candidate's last entry. A log that only tried to begin a life makes
-        way for one with a past, whatever its terms: else neither could lead."""
+        """Return the (term, index) of a candidate's last entry, for the up-to-date check.
+
+        A blank log loses to a log with a committed incarnation id, whatever its terms. Otherwise
+        neither node could be elected.
+        """
         end, life = (message.last_term, message.last_index), message.life
         has_past = life and is_named(life) and life == self._network.life_of(peer)
         if has_past and life != self._roster.life_of_log and self._journal.is_blank:
             return max(end, self._own_end)
         return end
 
-    def _make_way(self, *, abandon: bool) -> None:
-        """Two candidates at the same moment would split the votes: one of them waits a little."""
+    def _delay_campaign(self, *, abandon: bool) -> None:
+        """Delay this node's own campaign after granting a pre-vote, to avoid a split vote."""
         if abandon:
             self._granted.clear()
             self._won = False
@@ -182,7 +188,7 @@ class Election(Side):
     # Votes ---------------------------------------------------------------------------------
 
     def request(self, term: int, last_index: int, last_term: int) -> RequestVote:
-        """The engine campaigns: what goes out in its name."""
+        """Build the vote request for the engine's campaign."""
         life = self._roster.life_of_log
         return RequestVote(term, last_index, last_term, self._is_transfer, life)
 
@@ -198,9 +204,9 @@ class Election(Side):
         if message.term == engine.term and engine.role() is Role.CANDIDATE:
             # The votes are split already; do not wait a whole timeout to try again.
             engine.deadline = min(engine.deadline, now() + self._grace())
-        # Whoever was granted the pre-vote gets the vote, even if the old leader woke up meanwhile:
-        # its term is over anyway, and refusing now would only leave the cluster without a leader.
-        # A promise is for the campaign that follows at once, not for one that got stuck on its way.
+        # A candidate that got the pre-vote also gets the vote, even if the old leader has
+        # reappeared. The old term is over anyway, and refusing would leave the cluster without a
+        # leader. This applies only to a campaign that follows promptly, not to a delayed request.
         fresh = now() - self._promised_at < self._config.election_max_ms / 1000
         promised = fresh and self.promised == (peer, message.term)
         sticky = self._guards.on("c2_stickiness") and self.is_sticky() and not promised
@@ -220,7 +226,7 @@ class Election(Side):
         )
 
     def on_vote_reply(self, peer: str, message: VoteReply) -> None:
-        """A6: the engine counts messages; let each voter through once per term, and no others."""
+        """Pass on one vote per voter and term, because the engine only counts messages (A6)."""
         vote = (message.term, peer)
         if self._guards.on("a6_members_only") and peer not in self._roster.voters:
             self._counters.dropped["foreign_vote"] += 1
@@ -237,7 +243,7 @@ class Election(Side):
             self._engine.adopt_term(message.term)
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
-        """The leader hands over: campaign at once, and say that it is wanted."""
+        """Campaign immediately, with the transfer flag, because the leader is handing over."""
         engine = self._engine
         if message.term != engine.term or engine.leader() != peer or engine.is_leader:
             self._counters.dropped["stale_transfer"] += 1

@@ -1,7 +1,7 @@
-"""Every proposal ends exactly once: applied, refused (never in a log) or unknown.
+"""Tracks proposals until each ends exactly once: applied, refused (it never commits) or unknown.
 
-Holds what waits to enter the log and what is in the log uncommitted, both bounded. Callbacks are
-collected here and called by the driver between two steps of the engine, where they can do no harm.
+The queued and the uncommitted proposals are bounded together. Callbacks are collected here, and
+`Core` calls them between two steps of the engine, where they cannot disturb it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Proposal:
 
 
 class Proposals:
-    """Not thread-safe: lives on the loop."""
+    """The leader's pending proposals. Use it only on the event loop."""
 
     def __init__(self, config: ConsensusConfig, guards: Guards, counters: Counters) -> None:
         self._config = config
@@ -42,23 +42,25 @@ class Proposals:
         self._in_log: deque[Proposal] = deque()  # by index
         self._ended: deque[tuple[Proposal, ProposalOutcome, object]] = deque()
         self._bytes = 0
-        self._own = 0  # entries of the leader itself, in `_in_log` too; they count in no bound
+        # The leader's own configuration entries in `_in_log`; they count towards no limit.
+        self._own = 0
 
     def __len__(self) -> int:
         return len(self._queued) + len(self._in_log) - self._own
 
     @property
     def queued(self) -> int:
-        """How many wait to enter the log."""
+        """The number of proposals that wait to enter the log."""
         return len(self._queued)
 
     @property
     def needs_run(self) -> bool:
-        """Whether any waits to enter the log, or has ended."""
+        """True if a proposal waits to enter the log or for its callback."""
         return bool(self._queued or self._ended)
 
     def submit(self, entry: bytes, callback: ProposalCallback, refusal: str | None) -> None:
-        """Queues the entry, or ends it as refused: for `refusal`, its size or the bounds."""
+        """Queue an entry. Refuse it instead if `refusal` is set or a size or queue limit is
+        exceeded."""
         proposal = Proposal(entry, callback, now(), len(entry))
         if refusal is None:
             refusal = self._no_room(len(entry))
@@ -73,7 +75,7 @@ class Proposals:
         return self._queued.popleft()
 
     def enter(self, index: int, term: int, callback: ProposalCallback) -> None:
-        """An entry that the leader put into the log by itself."""
+        """Track a configuration entry that the leader appended directly."""
         self._own += 1
         self._in_log.append(Proposal(b"", callback, now(), 0, index, term, is_own=True))
 
@@ -83,7 +85,7 @@ class Proposals:
         self._in_log.append(proposal)
 
     def applied(self, index: int, term: int, result: object) -> None:
-        """An entry was applied; whoever proposed it, or lost that index to it, is told."""
+        """Complete the proposal of an applied entry, and refuse proposals that it displaced."""
         if not self._in_log:
             return
         while self._in_log and self._in_log[0].index <= index:
@@ -103,7 +105,8 @@ class Proposals:
                 proposal.callback(outcome, answer)
 
     def leadership_lost(self, reason: str) -> None:
-        """What is in a log may still commit under the next leader; what is queued cannot."""
+        """End all proposals. Logged ones are unknown, as they may still commit; queued ones are
+        refused."""
         while self._in_log:
             self._ended.append((self._in_log.popleft(), ProposalOutcome.UNKNOWN, reason))
         while self._queued:
@@ -111,7 +114,7 @@ class Proposals:
         self._bytes = self._own = 0
 
     def expire(self) -> None:
-        """Ends what waited too long; both queues are in order of submission."""
+        """End the proposals that have timed out. Both queues are in submission order."""
         if not (self._queued or self._in_log) or not self._ends_late:
             return
         limit = now() - self._config.proposal_timeout_ms / 1000
@@ -129,16 +132,17 @@ class Proposals:
                     (Proposal(b"", proposal.callback, 0.0), ProposalOutcome.UNKNOWN, "timed out")
                 )
                 proposal.callback = (
-                    _already_ended  # its place stays taken until the entry commits or dies
+                    # It counts towards the limits until its entry commits or is lost.
+                    _already_ended
                 )
 
     def call_back(self) -> None:
-        """Calls what has ended; a callback that raises is logged and hurts nobody."""
+        """Call the callbacks of ended proposals. Exceptions are logged and counted."""
         while self._ended:
             proposal, outcome, result = self._ended.popleft()
             try:
                 proposal.callback(outcome, result)
-            except Exception:  # whose bug must not end the node
+            except Exception:  # A bug in a callback must not stop the node.
                 self._counters.errors["callback"] += 1
                 logger.exception("a proposal's callback raised")
 

@@ -1,10 +1,10 @@
-"""Linearizable reads without a log entry: ReadIndex (Raft thesis 6.4), closing A10.
+"""Linearizable reads without a log entry, using ReadIndex (Raft thesis 6.4; fixes A10).
 
-A leader remembers its commit index and then asks a majority whether it still leads; a follower asks
-its leader. What was committed before the question is covered by the answer, whatever happens
-later, and no clock takes part, so a node that slept or was cut off finds out by itself. One round
-serves every read that waited when it began. A read that loses its leader looks for the next one
-until its deadline; it never ends without an answer.
+The leader notes its commit index and then asks a majority to confirm its leadership. A follower
+asks the leader for that index. The index covers everything committed before the request. No clock
+is involved, so a paused or partitioned leader cannot serve stale data. One round serves all reads
+that were waiting when it began. If the leader changes, a read is retried until its deadline, and
+every read gets a result.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A follower's. The connection is part of it: a restarted follower counts from 1 again."""
+    """A follower's request for a read index. It includes the connection's epoch, because a
+    restarted follower numbers its requests from 1 again."""
 
     peer: str
     epoch: int
@@ -41,7 +42,7 @@ class Question:
 
 @dataclass(slots=True)
 class Round:
-    """A leader's question to all voters, asked after `index` was noted."""
+    """One round in which the leader confirms its leadership, started after noting `index`."""
 
     term: int
     seq: int
@@ -54,7 +55,7 @@ class Round:
 
 @dataclass(slots=True)
 class Asked:
-    """This follower's question and the reads that wait for its answer."""
+    """This follower's pending request to the leader, and the reads that wait for it."""
 
     leader: str
     epoch: int
@@ -72,15 +73,15 @@ class Confirmed:
 
 
 class Reads(Side):
-    """Not thread-safe: lives on the loop. Callbacks are called by `call_back` alone."""
+    """Serves linearizable reads, on the event loop only. Only `call_back` calls the callbacks."""
 
     def __init__(self, shared: Shared, replicator: Replicator) -> None:
         super().__init__(shared)
         self._replicator = replicator
         self._resend_s = shared.config.heartbeat_ms / 1000
         self._seq = 0
-        self._queued: list[Read] = []  # nobody was asked for them yet
-        self._questions: dict[str, Question] = {}  # the newest of each follower
+        self._queued: list[Read] = []  # Not yet part of a round or request.
+        self._questions: dict[str, Question] = {}  # The newest request of each follower.
         self._round: Round | None = None
         self._asked: Asked | None = None
         self._ask_not_before = 0.0
@@ -94,12 +95,12 @@ class Reads(Side):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a run has anything to do for them."""
+        """True if any read, request or round is pending."""
         return bool(self._waiting or self._questions or self._round)
 
     def submit(self, callback: ReadCallback, timeout_ms: int) -> None:
-        """`callback` gets an applied index that covers all that was acknowledged before this call,
-        or a ReadError; once, and never from inside of this call."""
+        """Start a read. `callback` later gets an applied index that covers every write acknowledged
+        before this call, or a ReadError. It is called once, and never from inside this call."""
         read = Read(callback, now() + timeout_ms / 1000)
         self._counters.reads += 1
         if self._waiting >= self._config.reads_max:
@@ -116,7 +117,7 @@ class Reads(Side):
         self._queued.append(read)
 
     def step(self) -> None:
-        """Moves every read on as far as it gets; part of each run."""
+        """Advance all pending reads. Called in each run."""
         if not self.is_busy:
             return
         if self._engine.is_leader:
@@ -128,20 +129,20 @@ class Reads(Side):
             self._expire()
 
     def end_all(self, reason: ReadFailure) -> None:
-        """This node stops: whoever waits is told."""
-        for reads in self._everywhere():
+        """Fail all pending reads, because this node is stopping."""
+        for reads in self._all_read_lists():
             for read in reads:
                 self._end(read, ReadError(reason))
             reads.clear()
         self._questions.clear()
 
     def call_back(self) -> None:
-        """Tells those whose read ended; one that raises is logged and hurts nobody."""
+        """Call the callbacks of finished reads. Exceptions are logged and counted."""
         while self._ended:
             read, answer = self._ended.popleft()
             try:
                 read.callback(answer)
-            except Exception:  # whose bug must not end the node
+            except Exception:  # A bug in a callback must not stop the node.
                 self._counters.errors["callback"] += 1
                 logger.exception("a read's callback raised")
 
@@ -164,7 +165,7 @@ class Reads(Side):
             return
         index = self._commit_index()
         if index < self._engine.noop_index():
-            return  # until an entry of this term commits, the commit index may lag behind the truth
+            return  # The commit index may be stale until an entry of this term commits.
         self._seq += 1
         questions = list(self._questions.values())
         self._round = Round(self._engine.term, self._seq, index, self._queued, questions)
@@ -174,7 +175,7 @@ class Reads(Side):
         self._count(self._round)
 
     def _commit_index(self) -> int:
-        """A lone node has committed what its own disk holds (A9)."""
+        """Return the commit index. On a sole voter, it is limited to the durable index (A9)."""
         commit = self._engine.commit_index
         if not self._roster.is_alone or not self._guards.on("a9_own_disk"):
             return commit
@@ -202,7 +203,8 @@ class Reads(Side):
         self._counters.read_rounds += 1
         self._wait_applied(current.index, current.reads)
         if current.questions:
-            self._replicator.send(heartbeat=False, announce=True)  # they wait to apply that much
+            # The followers need the commit index to apply that far.
+            self._replicator.send(heartbeat=False, announce=True)
         for question in current.questions:
             if question.epoch == self._network.epoch(question.peer):
                 self._send_queue.send(question.peer, ReadAnswer(question.seq, current.index))
@@ -216,7 +218,8 @@ class Reads(Side):
             self._questions[peer] = question
 
     def _take_back_round(self) -> None:
-        """Leadership ended: followers ask anew by themselves, the own reads start over."""
+        """Cancel the round after losing leadership. Local reads are requeued; followers ask
+        again."""
         self._questions.clear()
         if self._round is not None:
             self._queued = self._round.reads + self._queued
@@ -225,7 +228,8 @@ class Reads(Side):
     # The follower's side -------------------------------------------------------------------
 
     def on_ping(self, peer: str, message: ReadPing) -> None:
-        """Promises nothing, so it needs no disk: a vote for a rival would have needed one."""
+        """Confirm the leader without waiting for the disk. A vote for another node would already
+        have raised this node's term."""
         engine = self._engine
         if message.term == engine.term and engine.leader() == peer:
             self._send_queue.send(peer, ReadPong(message.term, message.seq))
@@ -263,7 +267,8 @@ class Reads(Side):
             self._asked = None
             self._wait_applied(message.index, asked.reads)
         else:
-            self._ask_not_before = now() + self._resend_s  # it does not lead; news of who does come
+            # That node is not the leader; wait to learn the new one.
+            self._ask_not_before = now() + self._resend_s
             self._take_back_asked()
 
     def _take_back_asked(self) -> None:
@@ -292,7 +297,7 @@ class Reads(Side):
         self._counters.reads_failed += isinstance(answer, ReadError)
         self._ended.append((read, answer))
 
-    def _everywhere(self) -> Iterator[list[Read]]:
+    def _all_read_lists(self) -> Iterator[list[Read]]:
         yield self._queued
         if self._round is not None:
             yield self._round.reads
@@ -303,17 +308,17 @@ class Reads(Side):
 
     def _expire(self) -> None:
         at = now()
-        for reads in self._everywhere():
+        for reads in self._all_read_lists():
             late = [read for read in reads if read.deadline <= at]
             if late:
-                reason = self._what_is_missing(reads)
+                reason = self._timeout_reason(reads)
                 reads[:] = [read for read in reads if read.deadline > at]
                 for read in late:
                     self._end(read, ReadError(reason))
-        waiting = [read.deadline for reads in self._everywhere() for read in reads]
+        waiting = [read.deadline for reads in self._all_read_lists() for read in reads]
         self._next_deadline = min(waiting, default=0.0)
 
-    def _what_is_missing(self, reads: list[Read]) -> ReadFailure:
+    def _timeout_reason(self, reads: list[Read]) -> ReadFailure:
         if any(confirmed.reads is reads for confirmed in self._confirmed):
             return ReadFailure.BEHIND
         if self._engine.is_leader:

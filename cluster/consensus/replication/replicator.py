@@ -1,8 +1,8 @@
-"""The leader's side of replication: windowed sending, shared encoding, honest acknowledgements.
+"""The leader's side of replication: sends entries with flow control and advances the commit index.
 
-Replaces the library's sender, which rewinds on every ack (A3), resends without bound and encodes
-each batch once per follower. An ack is believed only if it is of this term (A4), and what is
-committed is what a majority of disks holds, the leader's own among them or not (A9).
+It replaces pysyncobj's sender, which rewinds on every acknowledgement (A3), resends without limit
+and encodes each batch once per follower. Only acknowledgements of the current term count (A4). An
+entry is committed when a majority of disks hold it, with or without the leader's own disk (A9).
 """
 
 from __future__ import annotations
@@ -27,19 +27,20 @@ from cluster.consensus.snapshots.store import SnapshotStore
 BATCH_BYTES = 1 << 20
 WINDOW_BYTES = 32 << 20
 WINDOW_MESSAGES = 128
-OWN_LAG_ENTRIES_MAX = 100  # what the leader's disk lacks is held in memory
+# How far commits may run ahead of the leader's disk; those entries are in memory.
+OWN_LAG_ENTRIES_MAX = 100
 
 
 @dataclass
 class FollowerProgress:
-    """What the leader knows of one follower within this term."""
+    """The leader's replication state for one follower in the current term."""
 
-    next_index: int  # of the entry that it is sent next
+    next_index: int  # The next entry to send.
     seq: int = 0
     rewind_seq: int = 0  # replies to messages before it may not rewind again
     acked: int = 0  # durable at the follower; may be ahead of the leader's own disk
-    told_commit: int = 0
-    epoch: int = 0  # of the connection that all this is about
+    sent_commit: int = 0
+    epoch: int = 0  # The epoch of the connection that this state applies to.
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes)
     in_flight_bytes: int = 0
     sender: SnapshotSender | None = None
@@ -61,13 +62,13 @@ class Replicator(Side):
     def __init__(self, shared: Shared, space: Space) -> None:
         super().__init__(shared)
         self._space = space
-        self._speaks_late = shared.guards.on("persist_then_speak")
+        self._waits_for_disk = shared.guards.on("persist_then_speak")
         self._has_window = shared.guards.on("flow_window")
         self._never_rewinds = shared.guards.on("a3_no_rewind")
         self._counts_own_disk = shared.guards.on("a9_own_disk")
         self._counts_own_term = shared.guards.on("own_term_commit")
         self._progress: dict[str, FollowerProgress] = {}
-        self._furthest = 0  # of all that was acknowledged
+        self._furthest = 0  # The highest index that any follower has acknowledged.
         self._encoded: dict[int, tuple[int, bool, Blob]] = {}  # first -> (last, is full, blob)
         self._latest: tuple[tuple[int | str | None, ...], Append] | None = None
         self.snapshots: SnapshotStore | None = None
@@ -80,7 +81,7 @@ class Replicator(Side):
         self.members_changed()
 
     def members_changed(self) -> None:
-        """Learners are sent everything too; who left is sent nothing more."""
+        """Start replicating to new members, including learners, and stop for removed ones."""
         for peer in [peer for peer in self._progress if peer not in self._roster.others]:
             self._drop_sender(self._progress.pop(peer))
         for peer in self._roster.others:
@@ -95,7 +96,8 @@ class Replicator(Side):
         self._latest = None
 
     def peer_connected(self, peer: str) -> None:
-        """What was in flight is gone: go on behind the last ack instead of waiting for a reset."""
+        """Resume from the last acknowledged entry after a reconnect, as messages in flight were
+        lost."""
         progress = self._progress.get(peer)
         if progress is None or not self._engine.is_leader:
             return
@@ -104,7 +106,7 @@ class Replicator(Side):
             return
         progress.epoch = epoch
         progress.forget_in_flight()
-        progress.told_commit = 0
+        progress.sent_commit = 0
         self._drop_sender(progress)
         if progress.acked:
             progress.next_index = progress.acked + 1
@@ -114,30 +116,32 @@ class Replicator(Side):
         return progress.acked if progress is not None else 0
 
     def lowest_sender_index(self) -> int | None:
-        """Index of the oldest snapshot in transfer: the log behind it will be needed (C5)."""
+        """Return the index of the oldest snapshot being sent. The log after it must be kept
+        (C5)."""
         found = [p.sender.index for p in self._progress.values() if p.sender is not None]
         return min(found) if found else None
 
     def trust(self, index: int) -> None:
-        """That snapshot is intact after all: what arrived was not."""
+        """Resume sending a suspect snapshot, whose local file turned out to be intact."""
         for progress in self._progress.values():
             if progress.sender is not None and progress.sender.index == index:
                 progress.sender.is_suspect = False
 
     def drop_senders(self) -> None:
-        """Transfers begin anew, with the newest snapshot."""
+        """Cancel all snapshot transfers, so that they restart with the newest snapshot."""
         for progress in self._progress.values():
             self._drop_sender(progress)
 
     # Sending -------------------------------------------------------------------------------
 
     def send(self, *, heartbeat: bool, announce: bool = False) -> None:
-        """New entries to everybody; else a heartbeat, or the commit index if that is news."""
+        """Send new entries to all followers. A follower without new entries gets a heartbeat or the
+        new commit index, if requested."""
         journal = self._journal
-        # A lone voter leads before its disk knows the term; a loss of power would let it lead the
-        # same term twice, and a learner could not tell the two apart.
+        # A sole voter becomes leader before its term is durable. After a power loss it could lead
+        # the same term again, and a learner could not tell the two apart.
         is_known = journal.hard_state_generation <= journal.durable_generation
-        if not self._engine.is_leader or (self._speaks_late and not is_known):
+        if not self._engine.is_leader or (self._waits_for_disk and not is_known):
             return
         last = journal.last_index
         is_for_all = heartbeat or announce
@@ -149,12 +153,13 @@ class Replicator(Side):
                 continue
             epoch = self._network.epoch(peer)
             if epoch:
-                if epoch != progress.epoch:  # its news still waits behind others (a pause, say)
+                # The Connected event is still in the inbox, for example after a stall.
+                if epoch != progress.epoch:
                     self.peer_connected(peer)
                 self._send_to(peer, progress, heartbeat=heartbeat, announce=announce)
 
     def _align(self) -> None:
-        """So that the next message to all is the same for each, and encoded once."""
+        """Equalize the followers' sequence numbers, so that one encoded message serves them all."""
         seq = max((progress.seq for progress in self._progress.values()), default=0)
         for progress in self._progress.values():
             progress.seq = seq
@@ -168,12 +173,12 @@ class Replicator(Side):
             return
         if progress.next_index <= journal.last_index and self._send_entries(peer, progress):
             return
-        if heartbeat or (announce and progress.told_commit < self._engine.commit_index):
+        if heartbeat or (announce and progress.sent_commit < self._engine.commit_index):
             seq = progress.next_seq() if heartbeat else 0
             self._send_append(peer, progress, seq, 0, EMPTY)
 
     def _send_entries(self, peer: str, progress: FollowerProgress) -> bool:
-        """As much as there is room for; whether that was anything."""
+        """Send as many entries as the window allows. Return whether sending was attempted."""
         if self._space.is_out_at(peer):
             return False
         first, last = progress.next_index, self._journal.last_index
@@ -202,11 +207,12 @@ class Replicator(Side):
             term, previous_term = self._engine.term, self._journal.term_at(previous) or 0
             message = Append(term, seq, commit, previous, previous_term, count, known[-1])
             self._latest = known, message
-        progress.told_commit = commit
+        progress.sent_commit = commit
         return self._network.send(peer, self._latest[1], blob)
 
     def _batch(self, first: int) -> tuple[int, Blob]:
-        """Encoded once, whoever asks first; only the newest few batches are remembered."""
+        """Return the last index and encoding of the batch from `first`. Recent batches are
+        cached."""
         known = self._encoded.get(first)
         journal = self._journal
         # A short batch is encoded anew when more entries could join it by now.
@@ -223,8 +229,9 @@ class Replicator(Side):
     # Answers -------------------------------------------------------------------------------
 
     def has_noted(self, peer: str, epoch: int, message: AppendReply) -> bool:
-        """Books an answer from which nothing follows: that much is committed, and there is nothing
-        to send. So say all but the fastest, and the answers to heartbeats. False for any other."""
+        """Record an acknowledgement that needs no run: its entries are already committed and there
+        is nothing to send. That covers heartbeat replies and the slower followers. Otherwise return
+        False."""
         progress = self._progress.get(peer)
         if (
             progress is None
@@ -286,25 +293,24 @@ class Replicator(Side):
             progress.next_index = index + 1
 
     def commit(self) -> None:
-        """Before each turn of the engine: what the disks of a majority hold, if the last of it is
-        of this term. What is before that one follows from it, but never by being counted (Raft's
-        5.4.2)."""
-        engine, index = self._engine, self._countable()
+        """Advance the commit index to the last entry on a majority of disks, if that entry is of
+        the current term. Entries of earlier terms commit only indirectly (Raft 5.4.2)."""
+        engine, index = self._engine, self._quorum_index()
         is_own = self._journal.term_at(index) == engine.term or not self._counts_own_term
         if index > engine.commit_index and is_own:
             engine.commit(index)
 
     def lacks_space(self, peer: str) -> bool:
-        """Its disk is full."""
+        """Return whether the peer has reported a full disk."""
         return self._space.is_out_at(peer)
 
     def is_commit_due(self) -> bool:
-        """A majority has more than is committed; mostly it will be after the next turn."""
-        return self._countable() > self._engine.commit_index
+        """Return whether a majority holds entries that are not yet marked as committed."""
+        return self._quorum_index() > self._engine.commit_index
 
-    def _countable(self) -> int:
-        """The last entry that the disks of a majority hold, whichever they are: a slow disk of the
-        leader holds up nothing that enough others have, until it is far behind."""
+    def _quorum_index(self) -> int:
+        """Return the last index on any majority of disks. A slow leader disk does not delay commits
+        until it is OWN_LAG_ENTRIES_MAX entries behind."""
         journal, roster, commit = self._journal, self._roster, self._engine.commit_index
         last = journal.last_index
         if commit == last or (self._furthest <= commit and not roster.is_alone):
@@ -318,7 +324,8 @@ class Replicator(Side):
         return min(held[-roster.quorum], durable + OWN_LAG_ENTRIES_MAX)
 
     def others_are_ahead(self) -> bool:
-        """A quorum without this leader has on disk what its own disk still lacks."""
+        """Return whether a majority of the voters have durable entries that the leader's disk
+        lacks."""
         durable = self._journal.durable_index
         return self._roster.is_majority(
             {peer for peer, progress in self._progress.items() if progress.acked > durable}
@@ -346,7 +353,8 @@ class Replicator(Side):
             self.on_suspect(sender.index)
 
     def awaits_install(self) -> bool:
-        """Somebody is taken for alive without a word from it, as it is busy with a snapshot."""
+        """Return whether a silent follower is assumed to be alive because it installs a
+        snapshot."""
         return any(self._believes_busy(progress) for progress in self._progress.values())
 
     def _believes_busy(self, progress: FollowerProgress) -> bool:

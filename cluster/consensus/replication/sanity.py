@@ -1,8 +1,8 @@
-"""Messages that contradict themselves: no healthy member sends them, so nothing acts on them.
+"""Detects Raft messages that contradict themselves, so that they can be dropped.
 
-Types and ranges are the decoder's business. Members are trusted not to lie (Raft's assumption);
-this only keeps one slip in one of them from doing harm that cannot be undone, above all a term so
-high that no election could ever follow it.
+The decoder checks types and ranges, and Raft assumes that members do not lie. These checks only
+keep a bug in one member from causing irreversible harm, especially a term so high that no election
+could follow it.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Any
 
 from cluster.consensus.network.wire import Append, Message, PreVote, RequestVote, SnapshotChunk
 
-# Several elections per second for longer than a node can have been away; yet a slip may repeat
-# this a billion times before terms run out.
+# This allows several elections per second for longer than any node could be offline. A faulty node
+# could still leap this far a billion times before terms run out.
 TERM_LEAP_MAX = 1 << 32
 
 
 def absurdity_of(message: Message, blob_bytes: int, own_term: int) -> str:
-    """A counter's name, or "" for a message that can be meant."""
+    """Return the counter name for an impossible message, or "" if the message is plausible."""
     if getattr(message, "term", 0) > own_term + TERM_LEAP_MAX:
         return "absurd_term"
     contradicts = CONTRADICTIONS.get(type(message))

@@ -1,8 +1,8 @@
-"""Persist, then speak: holds back what promises something until the disk has it.
+"""Holds back votes and acknowledgements until the state behind them is on disk.
 
-A held message belongs to the connection it was said on; if that is gone, so is the message. An
-answer to a leader whose term is over is dropped as well: the next leader may have removed what it
-is about.
+A held message is dropped if its connection has been replaced. A reply to the leader of an
+earlier term is also dropped, because the next leader may have truncated the entries that it
+acknowledges.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ class SendQueue:
     def __init__(self, network: Network, journal: Journal, guards: Guards) -> None:
         self._network = network
         self._journal = journal
-        self._speaks_late = guards.on("persist_then_speak")
+        self._waits_for_disk = guards.on("persist_then_speak")
         self._knows_epoch = guards.on("outbox_epoch")
         self._held: deque[tuple[int, str, int, Message]] = deque()
 
     def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
-        """For what promises nothing: appends, questions, heartbeats."""
+        """Send a message immediately. Use this only if it makes no claim about durable state."""
         return self._network.send(peer, message, blob)
 
     def say(self, peer: str, message: Message) -> None:
-        """For promises: leaves when everything journaled so far is durable."""
+        """Send a message once everything journaled so far is durable."""
         journal = self._journal
-        if journal.is_durable or not self._speaks_late:
+        if journal.is_durable or not self._waits_for_disk:
             self._network.send(peer, message)
             return
         self._held.append((journal.generation, peer, self._network.epoch(peer), message))
 
     def release(self) -> None:
-        """Called when the disk has finished something."""
+        """Send the held messages whose journal generation is now durable."""
         while self._held and self._held[0][0] <= self._journal.durable_generation:
             _, peer, epoch, message = self._held.popleft()
             is_same = epoch != 0 and epoch == self._network.epoch(peer)

@@ -1,7 +1,7 @@
-"""Hands leadership over: stop the intake, let the target catch up, tell it to campaign.
+"""Leadership transfer: pause proposals, let the target catch up, then tell it to campaign.
 
-Raft thesis 3.10. The library refuses unless the target happens to be level at that instant and
-reports success when it has only sent the request (C11); here success means that another node leads.
+See Raft thesis 3.10. pysyncobj refuses unless the target is already caught up, and reports success
+as soon as it has sent the request (C11). Here, success means that another node is the leader.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ logger = logging.getLogger("quorate.consensus.transfer")
 
 POLL_S = 0.002
 GIVE_WAY_MS = 2000
-NEAR_ENTRIES = 256  # so far behind, the target catches up in a moment once nothing more comes in
+NEAR_ENTRIES = 256  # Proposals are paused once the target is this close to the end of the log.
 
 
 async def transfer_leadership(
     core: Core, wake: Callable[[], None], target: str | None, timeout_ms: int
 ) -> str:
-    """The id of the new leader; TransferError says why leadership did not move.
+    """Transfer leadership and return the new leader's id. Raises TransferError.
 
-    Proposals are held back only while the target takes the last step, never for longer than an
-    election timeout: a target that does not answer costs no more than a dead leader would."""
+    Proposals are paused only for the final step, and for at most one election timeout. An
+    unresponsive target thus costs no more than a crashed leader would.
+    """
     if not core.engine.is_leader:
         raise TransferError("this node does not lead")
     if core.handing_over:
@@ -47,7 +48,7 @@ async def transfer_leadership(
 
 
 async def give_way(core: Core, wake: Callable[[], None], successor: str) -> None:
-    """A leader whose disk is full must not lead while somebody else can."""
+    """Try to transfer leadership to `successor`. If that fails and the disk is full, step down."""
     try:
         await transfer_leadership(core, wake, successor, GIVE_WAY_MS)
     except TransferError as error:
@@ -58,34 +59,35 @@ async def give_way(core: Core, wake: Callable[[], None], successor: str) -> None
 
 
 async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
-    """One attempt, False when the target was not level in time; TransferError when it was, was
-    told, and did nothing. The intake is open again in any case."""
+    """Make one attempt. Return False if the target did not catch up in time; raise TransferError if
+    it ignored the request to campaign. Proposals resume in every case."""
     waits = core.guards.on("c11_transfer_waits")
     if waits:
         await _until(lambda: _behind(core, target) <= NEAR_ENTRIES)
-    core.intake_open, told = not waits, False
+    core.intake_open, was_requested = not waits, False
     try:
         async with asyncio.timeout(core.config.election_max_ms / 1000):
             if waits:
                 await _until(lambda: _behind(core, target) == 0 and _all_answered(core))
             core.send_queue.send(target, TimeoutNow(core.engine.term))
-            told = True
+            was_requested = True
             await _until(lambda: not core.engine.is_leader)
     except TimeoutError:
-        if told:
+        if was_requested:
             raise TransferError(f"{target} did not take over when it was told to") from None
     finally:
         core.intake_open = True
         wake()
     if core.engine.is_leader:
-        await asyncio.sleep(core.config.election_min_ms / 1000)  # proposals go on before the next
+        # Let proposals through before the next attempt.
+        await asyncio.sleep(core.config.election_min_ms / 1000)
         return False
     await _until(lambda: core.engine.leader() is not None)
     return True
 
 
 def choose(core: Core, target: str | None) -> str:
-    """The named member, or the one whose log reaches furthest of those that answer."""
+    """Validate `target`, or choose the responsive voter with the longest log if it is None."""
     connected = [peer for peer in core.roster.voters if core.network.epoch(peer)]
     if target is None:
         if not connected:
@@ -103,18 +105,18 @@ def choose(core: Core, target: str | None) -> str:
 
 
 def _behind(core: Core, target: str) -> int:
-    """Entries that the target's disk lacks."""
+    """Return how many entries the target's disk lacks."""
     if not core.engine.is_leader:
         raise TransferError("leadership was lost")
     return max(core.journal.last_index - core.replicator.acked(target), 0)
 
 
 def _all_answered(core: Core) -> bool:
-    """Whatever this leader took in is applied, so that no proposal ends as unknown."""
+    """Return whether the whole log is applied, so that no proposal would end as unknown."""
     return core.engine.applied_index >= core.journal.last_index
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Looks every few ms: a transfer is rare, and the driver needs no hook for it this way."""
+    """Poll until `condition()` is true. Transfers are rare, and polling needs no hook in `Core`."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)

@@ -1,8 +1,7 @@
-"""Makes the data folder of a node whose cluster begins with a state instead of with nothing.
+"""Creates the data folder of a node whose cluster starts from a restored state.
 
-All first members begin with the same snapshot, so whichever of them are up elect a leader
-that has it. The cluster's name is new: neither a node of the old cluster nor one that was started
-empty by mistake is let in.
+All initial members get the same snapshot, so any majority of them elects a leader that has it. The
+cluster id is new, which keeps out nodes of the old cluster and nodes started empty by mistake.
 """
 
 from __future__ import annotations
@@ -33,10 +32,11 @@ SEGMENT_BYTES = 16 << 20
 
 @contextlib.contextmanager
 def new_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
-    """An empty folder, locked, for `bootstrap` and for whatever else belongs into it. No node
-    starts from it before the block has ended; if that fails nothing is left of it.
+    """Yield an empty, locked data folder for `bootstrap` and any other restored files.
 
-    Raises ConsensusStartError if the folder is in use or holds anything."""
+    No node can start from it until the block ends. If the block fails, its contents are removed.
+    Raises ConsensusStartError if the folder is in use or not empty.
+    """
     _require_empty(data_dir)
     is_new = not data_dir.exists()
     folder = DataFolder(FILES, data_dir, node_id)
@@ -65,10 +65,11 @@ def bootstrap(
     origin: bytes,
     chunks: Iterable[bytes],
 ) -> None:
-    """Writes a snapshot of the machine at `index` into a new folder, as `node_id`'s.
+    """Write a snapshot at `index`, an empty journal and an identity for `node_id` into a new
+    folder.
 
-    `origin` names that state: members that begin with different ones refuse each other. Raises
-    ConsensusStartError or OSError if it cannot be written.
+    `origin` identifies the restored state; members with different origins reject each other. Raises
+    ConsensusStartError or OSError.
     """
     names = tuple(sorted({node_id, *members}))
     for name in names:
@@ -99,17 +100,18 @@ def bootstrap(
 def _require_empty(data_dir: Path) -> None:
     if data_dir.exists() and (not data_dir.is_dir() or any(_found(data_dir))):
         raise ConsensusStartError(
-            f"{data_dir} is not an empty folder: nothing is written over data; choose another one"
+            f"{data_dir} is not an empty folder, and a restore never overwrites data; "
+            "choose another folder"
         )
 
 
 def _found(data_dir: Path) -> list[Path]:
-    """What is in it. A new ext4 file system has a folder of its own there, which stays."""
+    """List the folder's contents, ignoring the `lost+found` of a new ext4 file system."""
     return [path for path in data_dir.iterdir() if path.name != "lost+found"]
 
 
 def _clear(data_dir: Path) -> None:
-    """The mark that the folder is unfinished goes last: this may be killed, too."""
+    """Empty the folder. The `unfinished` marker goes last, in case this process is killed."""
     for path in sorted(_found(data_dir), key=lambda path: path.name == UNFINISHED_FILE):
         if path.is_dir():
             shutil.rmtree(path)

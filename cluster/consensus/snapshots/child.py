@@ -19,18 +19,18 @@ from cluster.scratch import DESCRIPTORS
 MAX_DESCRIPTOR = 65_536
 ERROR_BYTES = 2_000
 
-# The work asks between two steps whether anybody still wants it.
+# The work gets a function to call between steps, which returns False once the parent has died.
 AsideWork = Callable[[Callable[[], bool]], None]
 
 
 class ForkedChild:
-    """At most one child at a time."""
+    """Runs work in a forked child process, one at a time."""
 
     def __init__(self) -> None:
         self._child = 0
 
     async def run(self, work: AsideWork) -> None:
-        """Returns when the child has finished well; SnapshotError says what it died of."""
+        """Run `work` in a child and wait for it. Raises SnapshotError if the child fails."""
         reader, writer = os.pipe()
         parent = os.getpid()
         try:
@@ -42,8 +42,8 @@ class ForkedChild:
             _, status = await asyncio.to_thread(os.waitpid, self._child, 0)
             self._child = 0
             if status != 0:
-                said = os.read(reader, ERROR_BYTES).decode(errors="replace")
-                raise SnapshotError(said or f"the child ended with status {status}")
+                message = os.read(reader, ERROR_BYTES).decode(errors="replace")
+                raise SnapshotError(message or f"the child ended with status {status}")
         finally:
             os.close(reader)
             if writer >= 0:
@@ -76,11 +76,11 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
         status = 0
     except BaseException as error:
         with contextlib.suppress(BaseException):
-            os.write(error_pipe, _said(error).encode()[:ERROR_BYTES])
+            os.write(error_pipe, _describe(error).encode()[:ERROR_BYTES])
     finally:
         os._exit(status)
 
 
-def _said(error: BaseException) -> str:
-    """What an operator can read of a disk's error, and everything of a mistake of ours."""
+def _describe(error: BaseException) -> str:
+    """Describe an error: the plain message for an OSError, and the repr for a bug."""
     return str(error) if isinstance(error, OSError) else repr(error)

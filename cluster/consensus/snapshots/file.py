@@ -1,6 +1,7 @@
-"""The snapshot file: header, CRC'd chunks, trailer. Written once, validated before every use.
+"""The snapshot file format: a header, checksummed chunks and a trailer.
 
-The first chunk is the cluster's configuration at that point, the others are the machine's.
+The first chunk holds the cluster's membership, and the others hold the state machine. A file is
+written once and validated before every use.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class SnapshotFileError(ValueError):
 
 @dataclass(frozen=True)
 class SnapshotFile:
-    """A finished snapshot: all entries up to `index`, whose entry was of `term`."""
+    """A finished snapshot file, which covers all entries up to `index`; `term` is that entry's
+    term."""
 
     path: Path
     index: int
@@ -52,7 +54,7 @@ class Writer(Protocol):
 
 class Readable(Protocol):
     def read(self, count: int, /) -> bytes:
-        """Fewer bytes only at the end."""
+        """Read `count` bytes. The result is shorter only at the end of the file."""
 
 
 def file_name(index: int, term: int) -> str:
@@ -69,7 +71,7 @@ def write_content(
     chunks: Iterable[bytes],
     keep_going: Callable[[], bool] = lambda: True,
 ) -> None:
-    """Writes a whole snapshot; InterruptedError when `keep_going` says no between two chunks."""
+    """Write a whole snapshot. Raises InterruptedError if `keep_going()` is false between chunks."""
     head = HEADER.pack(MAGIC, FORMAT, cluster, index, term, 0)[:-4]
     file.write(head + struct.pack("<I", crc32(head)))
     total_crc, count, size = 0, 0, 0
@@ -91,7 +93,8 @@ def write_content(
 def write_copy(
     file: Writer, cluster: bytes, index: int, term: int, chunks: Iterable[bytes]
 ) -> None:
-    """What `read_copy` reads: a snapshot that is no node's own, so no members are in it."""
+    """Write a standalone snapshot with an empty membership, such as for a backup. See
+    `read_copy`."""
     write_content(
         file, cluster=cluster, index=index, term=term, members=first_members(()), chunks=chunks
     )
@@ -101,31 +104,31 @@ def read_chunks(
     storage: Storage, path: Path, cluster: bytes, index: int, term: int
 ) -> Iterator[bytes]:
     """Yields the machine's content, checking every byte; SnapshotFileError on the first damage."""
-    pieces = _read_pieces(storage, path, cluster, index, term)
-    next(pieces, None)
-    yield from pieces
+    all_chunks = _read_all_chunks(storage, path, cluster, index, term)
+    next(all_chunks, None)
+    yield from all_chunks
 
 
 def read_copy(file: Readable) -> tuple[bytes, int, int, Iterator[bytes]]:
-    """(cluster, index, term, the machine's content) of a snapshot that is no node's own any more.
+    """Read a standalone snapshot, and return (cluster id, index, term, state machine chunks).
 
-    Every byte is checked; SnapshotFileError on the first damage.
+    Every byte is checked, and the first damage raises SnapshotFileError.
     """
     data = file.read(HEADER.size)
     if len(data) < HEADER.size:
         raise SnapshotFileError("the header is cut off")
     _, _, cluster, index, term, _ = HEADER.unpack(data)
     _check_header(data, cluster, index, term)
-    pieces = _pieces_of(file)
-    _members_in(next(pieces, b""))
-    return cluster, index, term, pieces
+    all_chunks = _chunks_in(file)
+    _members_in(next(all_chunks, b""))
+    return cluster, index, term, all_chunks
 
 
 def read_members(storage: Storage, snapshot: SnapshotFile, cluster: bytes) -> MemberList:
     """The configuration as of the snapshot; SnapshotFileError if it cannot be read."""
-    pieces = _read_pieces(storage, snapshot.path, cluster, snapshot.index, snapshot.term)
-    with contextlib.closing(pieces):
-        return _members_in(next(pieces, b""))
+    all_chunks = _read_all_chunks(storage, snapshot.path, cluster, snapshot.index, snapshot.term)
+    with contextlib.closing(all_chunks):
+        return _members_in(next(all_chunks, b""))
 
 
 def _members_in(chunk: bytes) -> MemberList:
@@ -135,15 +138,15 @@ def _members_in(chunk: bytes) -> MemberList:
         raise SnapshotFileError(str(error)) from error
 
 
-def _read_pieces(
+def _read_all_chunks(
     storage: Storage, path: Path, cluster: bytes, index: int, term: int
 ) -> Generator[bytes, None, None]:
     with contextlib.closing(BufferedReader(storage, path)) as file:
         _check_header(file.read(HEADER.size), cluster, index, term)
-        yield from _pieces_of(file)
+        yield from _chunks_in(file)
 
 
-def _pieces_of(file: Readable) -> Generator[bytes, None, None]:
+def _chunks_in(file: Readable) -> Generator[bytes, None, None]:
     total_crc, count, size = 0, 0, 0
     while True:
         head = file.read(CHUNK.size)
@@ -166,9 +169,9 @@ def _pieces_of(file: Readable) -> Generator[bytes, None, None]:
 
 def validate(storage: Storage, path: Path, cluster: bytes, index: int, term: int) -> None:
     """Reads the file once; raises SnapshotFileError or OSError if it is not intact."""
-    pieces = _read_pieces(storage, path, cluster, index, term)
-    _members_in(next(pieces, b""))
-    for _ in pieces:
+    all_chunks = _read_all_chunks(storage, path, cluster, index, term)
+    _members_in(next(all_chunks, b""))
+    for _ in all_chunks:
         pass
 
 

@@ -1,8 +1,8 @@
-"""Installs a snapshot from the leader, and aligns log and snapshots when a node starts.
+"""Installs snapshots from the leader, and reconciles the log with the snapshot at start-up.
 
-A snapshot at or below the commit index is answered, never installed (A5); a log that already holds
-the snapshot's last entry keeps what follows it (Raft 7); any other log is replaced as a whole. The
-machine's `before_truncate` is not asked here: entries that were skipped never passed through it.
+A snapshot at or below the commit index is acknowledged but not installed (A5). If the log contains
+the snapshot's last entry, the entries after it are kept (Raft 7); otherwise the log is discarded.
+`before_truncate` is not called here, because the state machine never saw the skipped entries.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .file import SnapshotFile, SnapshotFileError
 from .receive import Arrived, SnapshotReceiver
 from .store import SnapshotStore
 
-NO_ROOM_S = 5.0  # then the leader may try again
+NO_ROOM_S = 5.0  # After running out of space, refuse chunks for this long.
 
 logger = logging.getLogger("quorate.consensus.install")
 
@@ -58,7 +58,8 @@ class Installer:
         self.on_installed: Callable[[SnapshotFile], None] = lambda snapshot: None
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> None:
-        """Every chunk is answered, so the leader knows that this node is alive (C4)."""
+        """Store a snapshot chunk. Every chunk gets a reply, to show that this node is alive
+        (C4)."""
         acceptor = self._acceptor
         self._last = (chunk.term, chunk.seq)
         if self._is_too_old(chunk.index):
@@ -81,7 +82,8 @@ class Installer:
         acceptor.send_queue.send(peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, have))
 
     def on_arrived(self, peer: str, arrived: Arrived) -> None:
-        """Called on the loop once the file was verified and durably named."""
+        """Install a received snapshot. Called on the event loop once its file is verified and
+        durable."""
         acceptor = self._acceptor
         engine, journal = acceptor.engine, acceptor.journal
         snapshot = arrived.snapshot
@@ -99,7 +101,8 @@ class Installer:
         keeps_log = journal.term_at(snapshot.index) == snapshot.term
         keeps_log = keeps_log and acceptor.guards.on("a5_keep_suffix")
         if journal.is_blank and members.life_of_log != self._roster.life_of_log:
-            keeps_log = False  # another life's entry, with the same index and term
+            # The entry has the same index and term but is of another incarnation.
+            keeps_log = False
         if not keeps_log:
             journal.reset(snapshot.index, snapshot.term)
         engine.applied_index = snapshot.index
@@ -111,7 +114,8 @@ class Installer:
         self._acknowledge(peer, snapshot.index)
 
     def _acknowledge(self, peer: str, index: int) -> None:
-        """A5: only the snapshot's own index, or what is committed here anyway."""
+        """Acknowledge `index`, which must be the snapshot's index or already committed here
+        (A5)."""
         term, seq = self._last
         if not self._acceptor.guards.on("a5_ack_index"):
             index = self._acceptor.journal.last_index  # what the library claims
@@ -124,7 +128,7 @@ class Installer:
 
 
 def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: SnapshotFile) -> None:
-    """FatalError when the machine does not understand an intact file."""
+    """Load a snapshot into the state machine. Raises FatalError if it cannot be read or decoded."""
     try:
         machine.restore(store.read(snapshot))
     except (ValueError, OSError) as error:
@@ -137,7 +141,8 @@ async def restore_aside(
     snapshot: SnapshotFile,
     offload: Callable[[Callable[[], Adopt]], Awaitable[Adopt]],
 ) -> None:
-    """The same at the start, when the program around a node may have its own work."""
+    """Load a snapshot at start-up, in a thread if possible, so that an embedding program can
+    run."""
     if not isinstance(machine, LoadsAside):
         restore(machine, store, snapshot)
         return
@@ -151,9 +156,10 @@ async def restore_aside(
 def choose_snapshot(
     store: SnapshotStore, found: Recovered, guards: Guards = ALL_ON
 ) -> SnapshotFile | None:
-    """The newest intact snapshot that the journal continues; ConsensusStartError if there is none.
+    """Return the newest intact snapshot that the journal continues, or None if none is needed.
 
-    A damaged newest one may be passed over only while the journal still reaches back to the older.
+    A damaged snapshot is skipped only if the journal reaches back to an older one. Otherwise this
+    raises ConsensusStartError.
     """
     complaints: list[str] = []
     for snapshot in store.all():
@@ -177,12 +183,13 @@ def choose_snapshot(
 
 
 def align(journal: Journal, snapshot: SnapshotFile | None) -> None:
-    """B3: after a crash between snapshot and log, the snapshot wins and the log follows it."""
+    """Make the journal consistent with the snapshot after a crash between their writes (B3)."""
     if snapshot is None:
         return
     if journal.getCurrentTerm() < snapshot.term:
-        # A received file can be durable before the term it came in is: without the term the next
-        # start would find a log that ends beyond it. No vote of that term was ever sent.
+        # A received snapshot can become durable before its term does. Without this, the next start
+        # would find a log that ends in a later term than the stored one. No vote was sent in that
+        # term.
         journal.setCurrentTerm(snapshot.term, None)
     if journal.term_at(snapshot.index) != snapshot.term:
         journal.reset(snapshot.index, snapshot.term)

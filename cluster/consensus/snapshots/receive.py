@@ -1,7 +1,7 @@
-"""Takes in a streamed snapshot: chunk by chunk into a temporary file, verified before its use.
+"""Receives a snapshot from the leader into a temporary file, and verifies it.
 
-A chunk that does not continue what is there is answered with the place to go on from, so loss,
-repetition and reordering all end in the same bytes. Verification and fsync run outside of the loop.
+Each chunk is answered with the offset to continue from, so lost, repeated and reordered chunks are
+harmless. Verification and fsync run in a thread.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .file import SnapshotFile, SnapshotFileError
 from .store import SnapshotStore
 
 INCOMING = "incoming.tmp"
-RESERVE_BYTES = 1 << 20  # nothing but the journal may take the last of a disk
+RESERVE_BYTES = 1 << 20  # Only the journal may use the last of the disk's space.
 
 
 @dataclass(frozen=True)
@@ -28,11 +28,12 @@ class Arrived:
 
     snapshot: SnapshotFile | None
     why: str = ""
-    adopt: Adopt | None = None  # its content, loaded aside
+    adopt: Adopt | None = None  # Installs the state, if it was loaded in the thread.
 
 
 class SnapshotReceiver:
-    """`verify(job, done)` runs `job()` elsewhere and calls `done(result)` on the loop."""
+    """Assembles snapshot chunks into a file. `verify(job, done)` runs `job()` in a thread and calls
+    `done(result)` on the event loop."""
 
     def __init__(
         self,
@@ -60,7 +61,7 @@ class SnapshotReceiver:
         return self._is_verifying or self._descriptor >= 0
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> int:
-        """How many bytes of this snapshot are here now."""
+        """Store a chunk if it is the next one, and return the number of bytes received so far."""
         key = (chunk.index, chunk.index_term, chunk.size)
         if self._is_verifying:
             return self._have if key == self._key else 0
@@ -124,7 +125,8 @@ class SnapshotReceiver:
         try:
             return Arrived(snapshot, adopt=self.load(snapshot))
         except (ValueError, OSError):
-            return Arrived(snapshot)  # loading it on the loop will say what is wrong
+            # The installer retries on the event loop and reports the error.
+            return Arrived(snapshot)
 
     def _close(self) -> None:
         if self._descriptor >= 0:

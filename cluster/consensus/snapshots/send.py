@@ -1,8 +1,7 @@
-"""Streams a snapshot file to one follower in chunks that name their place.
+"""Streams a snapshot file to one follower, in chunks with offsets.
 
-The receiver says how far it is; the sender goes on from there, a few chunks ahead, so a lost
-connection costs nothing but the chunks in flight. The open file stays readable even when a newer
-snapshot has replaced it.
+The receiver reports its offset and the sender stays a few chunks ahead, so a lost connection costs
+only the chunks in flight. The open file stays readable after a newer snapshot replaces it.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from cluster.consensus.network.wire import EMPTY, Blob, SnapshotChunk, SnapshotR
 from .store import SnapshotStore
 
 CHUNKS_AHEAD = 4
-INSTALL_GRACE_S = 3.0  # far longer than a node's loop stands still while it takes a state over
+# Far longer than a follower's event loop is blocked while it installs a state.
+INSTALL_GRACE_S = 3.0
 
 
 class Sequence(Protocol):
@@ -41,12 +41,13 @@ class SnapshotSender:
         self._offset = 0
         self._received = 0
         self._asked = False
-        self._question_seq = -1  # the latest question, if no data was sent after it
+        self._question_seq = -1  # The latest offset query, if no data was sent after it.
         self._answered = False
         self._answered_at = 0.0
         self._is_complete = False
         self.index = index
-        self.is_suspect = False  # refused after all of it had arrived, or unreadable here
+        # The follower rejected the complete file, or it is unreadable here.
+        self.is_suspect = False
 
     @classmethod
     def open(cls, store: SnapshotStore, chunk_bytes: int) -> SnapshotSender | None:
@@ -67,14 +68,14 @@ class SnapshotSender:
             self._descriptor = -1
 
     def is_installing(self) -> bool:
-        """Everything has arrived and the follower is busy with it (C4). It is believed so for a
-        while after its last answer: whoever is cut off from it must not lead on for long."""
+        """Return whether the follower has the whole file and is presumably installing it (C4). This
+        expires soon after its last reply, so that a partitioned leader still steps down."""
         return self._is_complete and now() - self._answered_at < INSTALL_GRACE_S
 
     def pump(
         self, term: int, sequence: Sequence, *, heartbeat: bool, room: bool
     ) -> Iterator[tuple[SnapshotChunk, Blob]]:
-        """What to send now: first a question where to begin, then chunks within the window."""
+        """Yield the messages to send now: first an offset query, then chunks within the window."""
         sent = False
         if self._answered:
             limit = self._received + CHUNKS_AHEAD * self._chunk_bytes
@@ -101,7 +102,7 @@ class SnapshotSender:
         if self._is_complete and message.offset < self._size:
             self.is_suspect = True
         if message.seq == self._question_seq or message.offset < self._received:
-            # Everything sent before the question was seen, or the receiver began again.
+            # The reply covers everything sent before the query, or the receiver has restarted.
             self._offset = message.offset
         self._answered, self._answered_at = True, now()
         self._received = message.offset

@@ -1,7 +1,7 @@
-"""Writes snapshots of the applied state without stopping the node: a forked child encodes it.
+"""Takes snapshots in a forked child while the node keeps running, and then compacts the log.
 
-The child sees the state frozen at the fork, writes, syncs and exits; only then does the parent wait
-for the machine's own history to be safe, name the file and let go of the log behind it.
+The child writes and syncs the state as of the fork. The parent then waits until the job history is
+durable (`before_truncate`), renames the file and drops the log that it covers.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ logger = logging.getLogger("quorate.consensus.snapshotter")
 
 RETRY_AFTER_S = 10.0
 LEADER_SHARE = 1.5  # the leader waits longer, so that followers snapshot first and not all at once
-LOG_BYTES_FACTOR = 4  # a transfer may hold back the trimming of the log up to so many limits
-HUNG_AFTER_S = 60.0  # a writer whose file has not grown for so long is given up
+# A transfer may delay compaction until the log is this many times its size limit.
+LOG_BYTES_FACTOR = 4
+HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
 LOOK_EVERY_S = 1.0
 HISTORY_WAIT_S = 60.0
-STUCK_FACTOR = 8  # so many limits of log that may not be shortened are too many
-REPLAYED_SHARE = 8  # what waits to be applied is at most this part of what a snapshot would cover
+# If compaction is blocked, the node refuses entries at this multiple of the size limit.
+STUCK_FACTOR = 8
+REPLAYED_SHARE = 8  # Unapplied entries may be at most 1/8 of those that a new snapshot would cover.
 
 
 class Snapshotter:
@@ -78,8 +80,8 @@ class Snapshotter:
             self._start()
 
     def _has_replayed(self) -> bool:
-        """Most of the log behind the last snapshot is applied: one taken early in a replay covers
-        next to nothing, and the next restart would replay as much again, and more every time."""
+        """Return whether most of the log since the last snapshot is applied. A snapshot taken early
+        in a replay covers little, so each restart would have more to replay."""
         core = self._core
         applied = core.engine.applied_index
         before = self.newest.index if self.newest is not None else 1
@@ -87,7 +89,7 @@ class Snapshotter:
         return waiting * REPLAYED_SHARE <= applied - before
 
     async def take(self) -> int:
-        """Takes one now (after a running one) and returns its index; SnapshotError says why not."""
+        """Take a snapshot, after any running one, and return its index. Raises SnapshotError."""
         while self._task is not None:
             await asyncio.wait([self._task])
         if self._closing:
@@ -150,15 +152,15 @@ class Snapshotter:
                 temporary,
                 lambda is_wanted: self._write(temporary, index, term, members, is_wanted),
             )
-            # Before it gets its name: a restart begins at the newest, replaying nothing older.
+            # Wait before renaming, because a restart never replays entries before the newest
+            # snapshot.
             await self._history_is_safe(index)
             snapshot = await self._host.offload(lambda: self._publish(temporary, index, term))
         except BaseException:
-            core.journal.grown_bytes += grown  # or the next try waits for as much growth again
+            # Otherwise the retry would wait for the same growth again.
+            core.journal.grown_bytes += grown
             with contextlib.suppress(OSError):
-                self._store.storage.remove(
-                    temporary
-                )  # the journal may need the very space it takes
+                self._store.storage.remove(temporary)  # The journal may need this space.
             raise
         core.counters.snapshots_taken += 1
         self.remember(snapshot)
@@ -167,9 +169,9 @@ class Snapshotter:
         return index
 
     async def _encode(self, path: Path, work: AsideWork) -> None:
-        """Begins at once, before the state can move on, and waits as long as the file grows."""
+        """Fork before the state can change, and wait for the child while its file keeps growing."""
         watch = asyncio.create_task(self._watch(path))
-        self._core.run_soon()  # and not in this turn of the loop, of which a fork takes enough
+        self._core.run_soon()  # The fork is slow, so continue in the next loop iteration.
         try:
             await self._aside.run(work)
         except SnapshotError as error:
@@ -180,7 +182,7 @@ class Snapshotter:
             watch.cancel()
 
     async def _watch(self, path: Path) -> None:
-        """Ends a writer that hangs instead of failing: one task, one child, until it is dead."""
+        """Kill the child if its file stops growing."""
         size, grown_at = -1, now()
         while now() - grown_at < HUNG_AFTER_S:
             await asyncio.sleep(LOOK_EVERY_S)
@@ -192,7 +194,8 @@ class Snapshotter:
         self._aside.kill()
 
     async def _history_is_safe(self, index: int) -> None:
-        """The log may grow while it is not, but not for ever: then this node takes no more."""
+        """Wait until the history is durable up to `index`. On failure the log is kept, and if it
+        has grown too long, the node stops accepting entries."""
         core, config = self._core, self._core.config
         try:
             async with asyncio.timeout(HISTORY_WAIT_S):
@@ -211,7 +214,7 @@ class Snapshotter:
     # Damage found while running ------------------------------------------------------------
 
     def suspect(self, index: int) -> None:
-        """A follower did not accept it: read it once more, and replace it if it is damaged."""
+        """Verify a snapshot that a follower rejected, and replace it if it is damaged."""
         if self._examination is None and not self._closing:
             self._examination = asyncio.create_task(self._examine(index))
             self._examination.add_done_callback(self._examined)
@@ -235,12 +238,12 @@ class Snapshotter:
             self.newest = None
         newer = await self.take()
         store.rotten.discard(index)
-        if newer != index:  # else it has taken its place
+        if newer != index:  # Otherwise the new file has overwritten it.
             await self._host.offload(lambda: store.discard(index))
         replicator.drop_senders()
 
     def _check_space(self) -> None:
-        """A try that must fail would take the journal's last bytes first, and the node with it."""
+        """Fail early if the snapshot cannot fit, so that it does not use up the journal's space."""
         folder = self._store.folder
         free = self._store.free_bytes(self._newest_bytes)
         if free < self._newest_bytes:
@@ -270,12 +273,13 @@ class Snapshotter:
             file.finish()
 
     def _publish(self, temporary: Path, index: int, term: int) -> SnapshotFile:
-        """Reads the file back before the log behind it is given up."""
+        """Verify the file and give it its final name."""
         self._store.validate_as(temporary, index, term)
         return self._store.publish(temporary, index, term)
 
     def _compact(self) -> None:
-        """Keeps a tail in memory for slow followers, and on disk what the older snapshot needs."""
+        """Compact the log. Keep a tail in memory for slow followers, and keep the segments on disk
+        that the older snapshot needs."""
         core = self._core
         assert self.newest is not None
         journal, config = core.journal, core.config

@@ -1,7 +1,7 @@
-"""One node's folder of snapshots: which there are, which counts, which may go.
+"""Manages a node's snapshot folder, which keeps the two newest snapshots.
 
-A file counts only under its final name, and it gets that name only after its content is durable, so
-a crash leaves either nothing or a whole snapshot. The two newest are kept.
+A file gets its final name only after its contents are durable, so a crash leaves either a whole
+snapshot or none.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ TEMPORARY = ".tmp"
 
 
 class SnapshotStore:
-    """Usable from any thread."""
+    """Lists, reads, publishes and removes snapshot files. Any thread may use it."""
 
     def __init__(self, storage: Storage, folder: Path, cluster_id: bytes) -> None:
         self.storage = storage
         self.folder = folder
         self.cluster_id = cluster_id
-        self.rotten: set[int] = set()  # found damaged while running; not to be sent
+        self.rotten: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
         self.past: KeptPast | None = None
 
     def all(self) -> list[SnapshotFile]:
-        """Newest first; contents are not looked at."""
+        """List the snapshots, newest first, without validating them."""
         found = []
         for name in self.storage.list_names(self.folder):
             match = NAME.fullmatch(name)
@@ -62,11 +62,11 @@ class SnapshotStore:
         self.validate_as(snapshot.path, snapshot.index, snapshot.term)
 
     def validate_as(self, path: Path, index: int, term: int) -> None:
-        """The same for a file without its final name."""
+        """Validate a file that does not have its final name yet."""
         validate(self.storage, path, self.cluster_id, index, term)
 
     def publish(self, temporary: Path, index: int, term: int) -> SnapshotFile:
-        """Gives a durable temporary file its final name, durably, and drops all but the newest."""
+        """Durably rename a synced temporary file, and archive or remove all but the two newest."""
         path = self.folder / file_name(index, term)
         self.storage.rename(temporary, path)
         self.storage.sync_folder(self.folder)
@@ -77,14 +77,14 @@ class SnapshotStore:
         return SnapshotFile(path, index, term)
 
     def free_bytes(self, wanted: int) -> int:
-        """What the disk has left; the past makes room for what is wanted."""
+        """Return the free disk space, after clearing the archive if less than `wanted` is free."""
         free = self.storage.free_bytes(self.folder)
         if free < wanted and self.past is not None and self.past.clear():
             free = self.storage.free_bytes(self.folder)
         return free
 
     def damage_of(self, index: int) -> str:
-        """What is wrong with the snapshot of that index; "" for an intact one."""
+        """Describe the damage in the snapshot at `index`, or return "" if there is none."""
         for snapshot in self.all():
             if snapshot.index == index:
                 try:
@@ -100,7 +100,7 @@ class SnapshotStore:
         self.storage.sync_folder(self.folder)
 
     def remove_unfinished(self) -> None:
-        """A writer that outlived its node goes on into nothing."""
+        """Delete temporary files, including one that an orphaned child may still be writing."""
         for name in self.storage.list_names(self.folder):
             if name.endswith(TEMPORARY):
                 self.storage.remove(self.folder / name)

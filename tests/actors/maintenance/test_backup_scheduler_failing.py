@@ -72,7 +72,7 @@ async def test_a_folder_that_cannot_be_written_is_noticed_on_every_node(
         (errno.EACCES, "let the user that runs this node"),
         (errno.EROFS, "mount it for writing"),
         (errno.ENOSPC, "free space there"),
-        (errno.ESTALE, "see to the disk or the mount"),
+        (errno.ESTALE, "check the disk or the mount"),
     ],
 )
 async def test_a_log_or_a_backup_that_cannot_be_written_is_told_with_the_cure(

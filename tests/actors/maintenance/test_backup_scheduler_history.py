@@ -55,7 +55,7 @@ async def test_a_leader_that_lacks_history_leaves_the_better_backup_the_newest(
     assert main(["verify", str(lacking.backup_folder.folder)]) == 0
     told = capsys.readouterr().err
     assert "lacks finished jobs of log entries 1 to 10" in told
-    assert f"{lacking.backup_folder.fulls()[0].path} has more of them" in told
+    assert f"{lacking.backup_folder.fulls()[0].path} has more finished jobs" in told
     lacking.raft.apply(10)
     grow_old(lacking, 2.5)
     await lacking.turn()

@@ -29,7 +29,7 @@ class Written:
     """A disk thread over files in memory."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(disk_module, "PATIENCE_S", 3_600)  # this machine may be busy
+        monkeypatch.setattr(disk_module, "BLOCKING_WAIT_S", 3_600)  # this machine may be busy
         monkeypatch.setattr(disk_module, "SMALL_BYTES", 200)
         storage = MemoryStorage(capacity_bytes=1 << 30)
         storage.make_folder(Path("/node"))
@@ -85,7 +85,7 @@ async def test_the_loop_waits_for_nothing_behind_what_it_has_not_heard_of(
 async def test_a_disk_that_hangs_holds_up_no_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     written, mended = Written(monkeypatch), threading.Event()
     written.before_sync = mended.wait
-    monkeypatch.setattr(disk_module, "PATIENCE_S", 0.001)
+    monkeypatch.setattr(disk_module, "BLOCKING_WAIT_S", 0.001)
     stuck, later = batch_of(2), batch_of(3)
     written.disk.write(stuck)
     written.disk.write(later)
@@ -100,14 +100,14 @@ async def test_a_disk_that_was_slow_is_waited_for_again_in_a_while(
 ) -> None:
     written, mended = Written(monkeypatch), threading.Event()
     written.before_sync = mended.wait
-    monkeypatch.setattr(disk_module, "PATIENCE_S", 0.001)
-    monkeypatch.setattr(disk_module, "DISTRUST", 1e12)
+    monkeypatch.setattr(disk_module, "BLOCKING_WAIT_S", 0.001)
+    monkeypatch.setattr(disk_module, "BACKOFF_FACTOR", 1e12)
     written.disk.write(batch_of(2))
     mended.set()
     await until(lambda: bool(written.durable))
-    monkeypatch.setattr(disk_module, "PATIENCE_S", 3_600)
+    monkeypatch.setattr(disk_module, "BLOCKING_WAIT_S", 3_600)
     assert not await written.write(batch_of(3))
-    written.disk._patient_from = 0.0  # time has passed
+    written.disk._no_wait_before = 0.0  # time has passed
     assert await written.write(batch_of(4))
     written.disk.close()
 
@@ -142,7 +142,7 @@ async def test_a_sync_that_fails_is_never_repeated(monkeypatch: pytest.MonkeyPat
         raise OSError(5, "Input/output error")
 
     written.before_sync = fail_once
-    monkeypatch.setattr(disk_module, "PATIENCE_S", 0.001)
+    monkeypatch.setattr(disk_module, "BLOCKING_WAIT_S", 0.001)
     for index in (3, 4):
         written.disk.write(batch_of(index))
     await until(lambda: bool(written.errors))
