@@ -113,7 +113,7 @@ async def test_without_an_encryption_key_a_reference_is_a_text() -> None:
 
         await app.client.upgrade()
         with pytest.raises(
-            QuorateError, match="generate one with `openssl rand.* encryption_key_file"
+            QuorateError, match=r"generate one with `openssl rand.* encryption_key_file"
         ):
             await app.client.secrets.set("stripe", "12345678")
         async with Worker(app):

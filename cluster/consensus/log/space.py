@@ -24,6 +24,8 @@ GIVE_WAY_AGAIN_S = 5.0
 
 
 class Space(Side):
+    """Tracks which members have a full disk, and what this node may do as a result."""
+
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._is_enabled = shared.guards.on("b8_full_disk")

@@ -12,6 +12,8 @@ logger = logging.getLogger("quorate.consensus.core")
 
 
 class DiskWatch(Side):
+    """Measures how long the journal's current write has been pending."""
+
     def __init__(self, shared: Shared, replicator: Replicator) -> None:
         super().__init__(shared)
         self._replicator = replicator

@@ -26,6 +26,8 @@ GIVE_WAY_AGAIN_S = 5.0
 
 
 class Doubts(Side):
+    """Tracks the peers that reject this node's data folder or incarnation."""
+
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._rejected_at: dict[str, float] = {}  # When each peer last rejected this node's folder.

@@ -38,6 +38,8 @@ logger = logging.getLogger("quorate.consensus.acceptor")
 
 @dataclass
 class Acceptor:
+    """Handles the leader's appends on a follower."""
+
     engine: Engine
     journal: Journal
     send_queue: SendQueue

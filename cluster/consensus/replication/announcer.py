@@ -28,6 +28,8 @@ def in_a_moment(work: Work) -> None:
 
 
 class Announcer(Side):
+    """Sends the leader's commit index to followers after a short delay."""
+
     def __init__(
         self,
         shared: Shared,

@@ -29,6 +29,8 @@ STALL_RESETS_MAX = 3
 
 
 class Election(Side):
+    """Decides when this node campaigns and which candidates it considers."""
+
     def __init__(self, shared: Shared, space: Space) -> None:
         super().__init__(shared)
         self._space = space

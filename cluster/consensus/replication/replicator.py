@@ -59,6 +59,8 @@ class FollowerProgress:
 
 
 class Replicator(Side):
+    """Replicates the leader's log to all followers and computes the commit index."""
+
     def __init__(self, shared: Shared, space: Space) -> None:
         super().__init__(shared)
         self._space = space

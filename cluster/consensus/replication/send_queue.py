@@ -16,6 +16,8 @@ from cluster.consensus.network.wire import EMPTY, AppendReply, Blob, Message
 
 
 class SendQueue:
+    """Sends messages to peers, either immediately or once the journal is durable."""
+
     def __init__(self, network: Network, journal: Journal, guards: Guards) -> None:
         self._network = network
         self._journal = journal

@@ -36,6 +36,8 @@ logger = logging.getLogger("quorate.consensus.install")
 
 
 class Installer:
+    """Handles snapshot chunks on a follower and installs the finished snapshot."""
+
     def __init__(
         self,
         acceptor: Acceptor,

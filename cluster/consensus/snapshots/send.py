@@ -25,6 +25,8 @@ class Sequence(Protocol):
 
 
 class SnapshotSender:
+    """The state of one snapshot transfer to one follower."""
+
     def __init__(
         self,
         storage: Storage,

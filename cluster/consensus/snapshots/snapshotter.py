@@ -40,6 +40,8 @@ REPLAYED_SHARE = 8  # Unapplied entries may be at most 1/8 of those that a new s
 
 
 class Snapshotter:
+    """Decides when to take a snapshot, takes it and compacts the log."""
+
     def __init__(
         self,
         core: Core,
