@@ -75,6 +75,6 @@ def test_a_note_without_a_sum_is_read_and_doubted(tmp_path: Path) -> None:
     mark.read(joins=False)
     assert mark.support(0).born == 3
     with pytest.raises(
-        LevelError, match=r"at feature level 3.*feature-level.json says so.*move it"
+        LevelError, match=r"at feature level 3.*comes from .*feature-level.json.*move it"
     ):
         LevelFile(tmp_path, 2).read(joins=False)
