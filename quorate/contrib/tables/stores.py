@@ -11,10 +11,11 @@ import math
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from decimal import Decimal
 from typing import Any, ClassVar
 
+from .errors import LoadRefused
 from .kinds import (
     DATES,
     FLOAT_DIGITS,
@@ -544,6 +545,26 @@ class PostgreSQLStore(Store):
         self.commit()
         return result
 
+    def ask(self, statement: str, *values: Any) -> list[Row]:
+        found = self._run(statement, values)
+        with self._decoding():
+            return list(found.fetchall())
+
+    @contextmanager
+    def _decoding(self) -> Iterator[None]:
+        """Explain the driver's error for a value that Python cannot represent."""
+        import psycopg
+
+        try:
+            yield
+        except psycopg.DataError as error:
+            if error.sqlstate is not None:  # The server has raised it.
+                raise
+            raise LoadRefused(
+                f"The source has a value that Python cannot represent ({error}). Read its column "
+                "as text with a query, such as SELECT ends::text FROM shifts, or correct the value."
+            ) from error
+
     def begin(self) -> None:
         self.connection.execute(self.begins)
 
@@ -673,7 +694,7 @@ class PostgreSQLStore(Store):
 
     def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
         self.connection.execute(f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {self.SETTINGS}")
-        with self.connection.cursor(name="quorate_rows") as cursor:
+        with self.connection.cursor(name="quorate_rows") as cursor, self._decoding():
             cursor.execute(self.marked(statement) if values else statement, values or None)
             while rows := cursor.fetchmany(size):
                 yield rows

@@ -117,6 +117,18 @@ def test_types_of_postgresql_come_back_as_they_were(postgresql: Database, tmp_pa
         assert before[1][4:6] == ("infinity", "-infinity")
 
 
+def test_the_time_24_00_is_copied_exactly_or_refused(postgresql: Database, tmp_path: Path) -> None:
+    import psycopg
+
+    with psycopg.connect(postgresql.url, autocommit=True) as link:
+        link.execute("CREATE TABLE shifts AS SELECT 1 AS id, '24:00:00'::time AS ends")
+        copy(f"{postgresql.url}#shifts", f"{postgresql.url}#same_shifts", by="id")
+        assert link.execute("SELECT ends::text FROM same_shifts").fetchall() == [("24:00:00",)]
+    for options in ({"by": "id"}, {"replace": True}):
+        with pytest.raises(LoadRefused, match=r"24:00:00.*::text"):
+            copy(f"{postgresql.url}#shifts", f"duckdb:///{tmp_path}/w.db#shifts", **options)
+
+
 def test_files_appear_whole(shop: Shop, tmp_path: Path) -> None:
     shop.sell(range(1, 31))
     for name in ("orders.parquet", "orders.csv", "orders.csv.gz"):
