@@ -157,7 +157,7 @@ async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[J
     if not wanted.name:
         raise refuse("/name", "a unique_key belongs to a task: say which")
     found = []
-    for job_id in holders(services, key, wanted.name):
+    for job_id in holders(services, key, wanted.name, wanted.queue):
         with suppress(ProblemError):  # the history keeps it for a shorter time than the key
             view = await find_job(services, job_id)
             found += (

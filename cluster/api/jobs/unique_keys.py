@@ -47,11 +47,14 @@ async def _is_held_for(services: Services, key: str, name: str) -> bool:
     return ended is None or finished_view(ended).spec.name == name
 
 
-def holders(services: Services, key: str, name: str) -> Iterator[int]:
+def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iterator[int]:
     """The jobs of this task that have a key: one, or for who knows some queues only, one in each of
-    them."""
+    them. With `in_queue`, it does not matter whether the submitter's API key was limited to queues,
+    and the caller has to drop the jobs of other queues."""
     state = services.raft.state
-    queues = filter(WHO.get().sees, list(state.tables.queues)) if WHO.get().queues else ("",)
+    queues = ["", in_queue] if in_queue else [""]
+    if WHO.get().queues and not in_queue:
+        queues = [*filter(WHO.get().sees, state.tables.queues)]
     for queue in queues:
         given = keys_apart(queue, key) if queue else key
         for stored in (stored_key(given, name), given):
