@@ -306,6 +306,71 @@ def an_exception_in_a_hook_does_not_fail_the_task() -> Any:
     return get((careless.s() | add.s(1)).delay())
 
 
+class Curious(app.Task):  # type: ignore[name-defined, misc]
+    def on_success(self, value: Any, task_id: str, *args: Any) -> None:
+        result = app.AsyncResult(task_id)
+        note([result.state, result.result, result.ready()])
+
+    def on_failure(self, error: Any, task_id: str, *args: Any) -> None:
+        result = app.AsyncResult(task_id)
+        note([result.state, type(result.result).__name__, "Zero" in result.traceback])
+
+    def on_retry(self, error: Any, task_id: str, *args: Any) -> None:
+        note(app.AsyncResult(task_id).state)
+
+
+@app.task(base=Curious, bind=True)
+def curious(self: Any, x: int) -> float:
+    if x and not self.request.retries:
+        raise self.retry(countdown=0)
+    return 1 / x
+
+
+@expect([["FAILURE", "ZeroDivisionError", True], "RETRY", ["SUCCESS", 0.5, True]])
+def hooks_see_the_final_state() -> Any:
+    raised(curious.delay(0))
+    get(curious.delay(2))
+    return settled(3)
+
+
+@expect([[], [], [], 2, 2, 2, 2])
+def an_empty_group_passes_a_list_only_after_a_single_task() -> Any:
+    two, nothing = add.s(1, 1), group([])
+    return [
+        get(canvas.delay())
+        for canvas in (
+            two | nothing | same.s(),
+            two | nothing | nothing | same.s(),
+            two | nothing | (same.s() | same.s()),
+            two | nothing,
+            two | same.s() | nothing | same.s(),
+            chain(two, nothing, same.s()),
+            chain(two, nothing) | same.s(),
+        )
+    ]
+
+
+@app.task(bind=True)
+def own_group(self: Any, *args: Any) -> Any:
+    return note(self.request.group)
+
+
+@expect([[0, 0], [0, 0], [0, 0, 0, None], [0, 0, 0]])
+def a_body_has_the_group_of_its_header() -> Any:
+    """Equal numbers stand for equal groups."""
+    outcomes, each = [], own_group.s
+    for canvas in (
+        chord([each()], each()),
+        add.s(1, 1) | chord([each()], each()),
+        chain(add.s(1, 1), chord([each(), each()], each() | each())),
+        add.s(1, 1) | group(each(), each()) | each(),
+    ):
+        notes.clear()
+        get(canvas.delay())
+        outcomes.append([found and notes.index(found) for found in notes])
+    return outcomes
+
+
 @expect([["PENDING", "PENDING"], 4, [2]])
 def results_can_be_forgotten_and_groups_saved() -> Any:
     result = add.delay(1, 1)

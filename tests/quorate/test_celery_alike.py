@@ -296,6 +296,16 @@ def test_a_crontab_means_the_same_times(fields: dict[str, Any]) -> None:
         assert datetime.fromtimestamp(found.nominal_ms / 1000, UTC) == start + left
 
 
+def test_a_crontab_handles_clock_changes_like_an_imported_one() -> None:
+    from quorate.celery import Celery
+    from quorate.celery.schedules import crontab
+    from quorate.contrib.celery.beat import specs_of
+
+    app = Celery("clocks", set_as_current=False, timezone="Europe/Berlin")
+    app.conf.beat_schedule = {"night": {"task": "sweep", "schedule": crontab(30, 2)}}
+    assert specs_of(app)[0].options["dst"] == {"gap": "shift", "overlap": "first"}
+
+
 def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
     from quorate.celery import Celery, shared_task
     from quorate.celery.schedules import solar

@@ -10,6 +10,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -23,9 +24,11 @@ import pytest
 from quorate import Client, PayloadTooLarge, RetryLater, Worker
 from quorate.celery import Celery, chain, chord, execution, group
 from quorate.clients.sync import LoopThread
+from quorate.contrib.celery import graph
 from quorate.contrib.celery.app import current_application
 from quorate.contrib.celery.exceptions import TimeLimitExceeded
 from quorate.contrib.celery.worker import equip
+from quorate.errors import AccessDenied, QueueFull
 from quorate.testing import SubmittedJobs, eager, local_node
 
 SECONDS = programs.SECONDS
@@ -113,6 +116,90 @@ def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
         patches.setattr(execution, "tell", tell)
         assert (app.signature("same", [[1]]) | app.signature("count")).delay().get(SECONDS) == 1
     assert [(job.name, job.attempt) for job in jobs] == [("same", 2), ("count", 1)]
+
+
+@pytest.mark.parametrize("second_run", ["retry", "retry in a new job", "replace"])
+@pytest.mark.parametrize("is_in_chord", [False, True])
+def test_a_redelivered_task_does_not_repeat_its_next_step(
+    second_run: str, is_in_chord: bool, app: Celery, jobs: SubmittedJobs, monkeypatch: Any
+) -> None:
+    real, interruptions, runs = execution.tell, [RetryLater(0)], []
+
+    def tell(*args: Any) -> None:
+        if interruptions:  # The next step has been submitted by now.
+            raise interruptions.pop()
+        real(*args)
+
+    @app.task(name="fickle", bind=True)
+    def fickle(self: Any) -> list[int]:
+        runs.append(len(runs))
+        if len(runs) == 2 and second_run == "replace":
+            raise self.replace(fickle.s())
+        if len(runs) == 2:
+            raise self.retry(countdown=0, **({} if second_run == "retry" else {"time_limit": 50}))
+        return [*runs]
+
+    app.task(name="callback")(lambda value: None)
+    monkeypatch.setattr(execution, "tell", tell)
+    canvas = fickle.s().set(link=app.signature("callback")) | app.signature("count")
+    with jobs.held():
+        result = (chord([canvas], app.signature("same")) if is_in_chord else canvas).delay()
+    assert result.get(SECONDS) == ([1] if is_in_chord else 1)
+    names = [job.name for job in jobs]
+    assert (len(runs), names.count("count"), names.count("callback")) == (3, 1, 1)
+
+
+@pytest.mark.parametrize("refused", ["callback", "same", "celery.chord_unlock"])
+def test_a_task_that_has_returned_waits_for_the_quota_outside_its_time_limit(
+    refused: str, app: Celery, jobs: SubmittedJobs, monkeypatch: Any
+) -> None:
+    real, refusals, runs = graph.Sender._submit, [QueueFull("quota")] * 2, []
+
+    def submit(self: Any, requests: list[Any]) -> Any:
+        if requests[0].name == refused and refusals:
+            raise refusals.pop()
+        return real(self, requests)
+
+    @app.task(name="limited", time_limit=10)
+    def limited() -> tuple[int, int]:
+        runs.append(1)
+        return 1, 2
+
+    app.task(name="callback")(lambda value: None)
+    monkeypatch.setattr(graph.Sender, "_submit", submit)
+    same, first = app.signature("same"), limited.s().set(link=app.signature("callback"))
+    result = (first | group(same, same) | app.signature("count")).delay()
+    assert (result.get(SECONDS), result.parent.parent.get(SECONDS), runs) == (2, [1, 2], [1])
+    assert jobs[0].attempt == 3  # The job has waited in the cluster, and not in the worker.
+    names = [job.name for job in jobs]
+    assert (names.count("callback"), names.count("same")) == (1, 2)
+
+
+def test_a_large_result_fails_with_the_quota_rather_than_the_time_limit(
+    app: Celery, jobs: SubmittedJobs, monkeypatch: Any
+) -> None:
+    def submit(self: Any, requests: list[Any]) -> Any:
+        raise QueueFull("quota")
+
+    large = app.task(name="large", time_limit=1.5)(lambda: "x" * 20_000)
+    with jobs.held():
+        result = (large.s() | app.signature("same")).delay()
+        monkeypatch.setattr(graph.Sender, "_submit", submit)
+    with pytest.raises(QueueFull, match="quota"):
+        result.get(SECONDS)
+
+
+def test_a_revocation_stays_in_the_replicated_state_until_it_is_applied(
+    app: Celery, jobs: SubmittedJobs
+) -> None:
+    """A backup without history has only the unfinished jobs."""
+    same = app.signature("same")
+    with jobs.held():
+        result = (same.clone([1]) | same | same).delay()
+        result.parent.revoke()
+        assert [job.status for job in jobs if job.name == "celery.state"] == ["pending"]
+    assert jobs[1].status == "cancelled"
+    assert [result.parent.state, result.state] == ["REVOKED", "REVOKED"]
 
 
 def test_each_retry_can_add_to_its_chord(app: Celery, jobs: SubmittedJobs) -> None:
@@ -250,5 +337,69 @@ def test_a_shared_worker_keeps_canvases_in_their_tenant_and_applies_its_time_lim
         assert type(revoked.delay().get(SECONDS, propagate=False)).__name__ == "TaskRevokedError"
     finally:
         sender.close()
+        thread.run(stack.aclose())
+        thread.stop()
+
+
+@pytest.mark.e2e
+def test_keys_that_are_limited_to_queues_can_revoke(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, gate = threading.Semaphore(0), threading.Semaphore(0)
+
+    @app.task(name="hold", bind=True)
+    def hold(self: Any, retries: bool) -> None:
+        started.release()
+        assert gate.acquire(timeout=SECONDS)
+        if retries:
+            raise self.retry(countdown=0)
+
+    stack = AsyncExitStack()
+
+    async def start() -> tuple[str, dict[str, str]]:
+        url = await stack.enter_async_context(local_node())
+        async with Client(url) as client:
+            keys = {"": (await client.access.init()).key}
+        async with Client(url, key=keys[""]) as client:
+            for queues in ("celery", "mail", "celery,mail"):
+                made = await client.access.create(
+                    queues.replace(",", "-"), role="worker", queues=queues.split(",")
+                )
+                keys[queues] = made.key
+        return url, keys
+
+    def connect(celery: Celery, queues: str) -> None:
+        monkeypatch.setenv("QUORATE_KEY", keys[queues])
+        celery.scheduler.use_nodes(url)
+        celery.scheduler.sync_parts()
+
+    thread = LoopThread(stack.aclose)
+    caller = Celery("caller", set_as_current=False)
+    try:
+        url, keys = thread.run(start())
+        for caller_key, worker_key, queue in (
+            ("celery", "", "celery"),
+            ("", "celery", "celery"),
+            ("", "mail", "mail"),
+            ("celery,mail", "mail", "mail"),
+        ):
+            connect(app, worker_key)
+            working = AsyncExitStack()
+            stack.push_async_callback(working.aclose)
+            thread.run(working.enter_async_context(Worker(app, queues=[queue], slots=2, grace=0)))
+            connect(caller, caller_key)
+            held, same = (caller.signature(name, queue=queue) for name in ("hold", "same"))
+            steps, retried = (held.clone([False]) | same | same).delay(), held.delay(True)
+            assert started.acquire(timeout=SECONDS) and started.acquire(timeout=SECONDS)
+            caller.control.revoke([steps.parent.id, retried.id])
+            gate.release(2)
+            for result in (retried, steps):
+                assert type(result.get(SECONDS, propagate=False)).__name__ == "TaskRevokedError"
+            thread.run(working.aclose())
+        connect(caller, "mail")
+        with pytest.raises(AccessDenied, match=r"was not revoked.*'celery'"):
+            caller.control.revoke("not-sent-yet")
+    finally:
+        caller.close()
         thread.run(stack.aclose())
         thread.stop()

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 MAP, STARMAP = "celery.map", "celery.starmap"
 LINKS = ("link", "link_error")
 FIXED = "fixed"  # This field marks a group that stays a group even if it has fewer than two tasks.
+EMPTY_HEADER = "empty_header"  # Marks an empty group that the next `|` turns into a chord.
 NO_STAMPS = (
     "Stamping is not supported. Pass headers={...} to give a task metadata. To cancel related "
     "tasks together, send them with tags=[...] and call app.scheduler.client.jobs.cancel_many()."
@@ -158,7 +159,18 @@ class Signature(dict[str, Any]):
     def __or__(self, other: Any) -> Any:
         if not isinstance(other, Signature):
             return NotImplemented
-        return chain(*_links(self), *_links(other), app=self._app)
+        before, after = [*_links(self)], [*_links(other)]
+        # As in Celery, `task | group([]) | body` is a chord. A longer chain skips an empty group.
+        if isinstance(other, group) and not other.tasks:
+            if not isinstance(self, chain):
+                after = [other.clone()]
+                after[0][EMPTY_HEADER] = True
+            elif before and before[-1].get(EMPTY_HEADER):
+                after = []
+        elif before and after and before[-1].get(EMPTY_HEADER):
+            is_body = not isinstance(after[0], group) or len(after[0]) == 1
+            before[-1:] = [chord([], after.pop(0), app=self._app)] if is_body else []
+        return chain(*before, *after, app=self._app)
 
     def __ior__(self, other: Any) -> Any:
         return self | other

@@ -2,6 +2,9 @@
 
 A job runs again only if its task asks for a retry. The job's checkpoint holds the number of retries
 and any changed arguments. A retry that changes more than that continues in a new job.
+
+If the cluster cannot accept the successors of a task that has returned, the checkpoint holds the
+result. The following attempts only send the successors, and do not call the task.
 """
 
 from __future__ import annotations
@@ -16,13 +19,23 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
+from ...application.attempts.steps import CheckpointTooLarge
 from ...application.context import Context, current
-from ...errors import RETRY_LATER_SECONDS_MAX, RetryLater
+from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...wire.parsing.limits import CHECKPOINT_BYTES_MAX
-from . import builtin, ids, records, signals, states
-from .exceptions import Ignore, Reject, Retry, TaskRevokedError, exception_of
-from .graph import WorkerSender
+from . import builtin, ids, plans, records, signals, states
+from .exceptions import (
+    EncodeError,
+    Ignore,
+    OperationalError,
+    Reject,
+    Retry,
+    TaskRevokedError,
+    exception_of,
+)
+from .graph import WorkerSender, is_temporary
 from .request import Message, Request, running
 from .serialization import decode, encode
 from .soft_limit import call_within
@@ -34,6 +47,7 @@ logger = logging.getLogger("quorate.celery")
 
 REQUEUE_SECONDS = 1.0
 SOON_SECONDS = 1.0
+DEFER_SECONDS_MAX = 3_600.0  # A task that has returned waits so long to send its successors.
 
 
 class Replaced(BaseException):
@@ -131,9 +145,11 @@ def _plain_call() -> Any:
 
 
 def tell(task: Task, request: Request, outcome: Outcome) -> None:
-    """The hooks and signals of this end."""
+    """Calls the hooks and sends the signals that belong to the outcome."""
     value, info, task_id = outcome.value, outcome.info, request.id or ""
     args, kwargs = request.args, request.kwargs
+    if not request.is_eager and outcome.state in (states.SUCCESS, states.FAILURE, states.RETRY):
+        request.outcome = outcome
     if outcome.state == states.SUCCESS:
         _hook(request, task.on_success, value, task_id, args, kwargs)
         signals.task_success.send(task, result=value)
@@ -152,6 +168,16 @@ def tell(task: Task, request: Request, outcome: Outcome) -> None:
 # -- in a worker -----------------------------------------------------------------------------------
 
 
+class Returned(msgspec.Struct, omit_defaults=True):
+    """The encoded result of a task whose successors have not been sent yet."""
+
+    value: Any
+    at: float  # When the task returned, in seconds since 1970.
+    # These are set only if the task has changed them in its request.
+    callbacks: list[Any] | None = None
+    chain: list[Any] | None = None
+
+
 class Kept(msgspec.Struct, omit_defaults=True):
     """What a job that runs again has left for its next attempt. Arguments only if they changed."""
 
@@ -161,6 +187,7 @@ class Kept(msgspec.Struct, omit_defaults=True):
     kwargs: dict[str, Any] | None = None
     is_long: bool = True  # The pause may be longer than the cluster postpones a job at a time.
     attempt: int = 0  # The attempt that ended on purpose. Any but the next one is a redelivery.
+    returned: Returned | None = None
 
 
 def work(task: Task, message: Message) -> Any:
@@ -178,6 +205,8 @@ def work(task: Task, message: Message) -> Any:
     request = request_of_job(task, message, context, kept)
     request.sender = sender
     sender.begin_run(kept.retries)
+    if kept.returned is not None:
+        return _resume(task, sender, request, kept)
     if message.about is not None:
         if (given := _of_failure(task, message)) is None:
             return None
@@ -185,24 +214,40 @@ def work(task: Task, message: Message) -> Any:
     if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
         revoked = records.state_of(states.REVOKED, TaskRevokedError(reason))
         builtin.end_chain(sender, message, revoked)
+        if reason != states.EXPIRED:
+            sender.store.run(sender.store.release_revocation(request.id or ""))
         is_expired = reason == states.EXPIRED
         signals.task_revoked.send(
             task, request=request, terminated=False, signum=None, expired=is_expired
         )
         return records.as_output(revoked)
     signals.task_received.send(task, request=request)
-    output = None
+    return _run(task, sender, request, kept)
+
+
+def _run(task: Task, sender: WorkerSender, request: Request, kept: Kept) -> Any:
+    """Calls the task, and translates its outcome into the job's output or exception."""
+    message, context = sender.message, sender.context
+    output = deferral = None
 
     def on_return(value: Any) -> None:
-        nonlocal output
-        if _stores_result(task, message):
-            output = encode(value)
-        if message.canvas.chain and not request.chain:
-            output = records.as_output({"state": states.SUCCESS, "meta": output})
-        sender.go_on(request, value)
+        nonlocal output, deferral
+        request.stored_result = encode(value) if _stores_result(task, message) else None
+        output = _output(message, request, request.stored_result)
+        try:
+            sender.go_on(request, value, waits=False)
+        except (QuorateError, OperationalError) as error:
+            if not is_temporary(error):
+                raise
+            if _save_result(sender, request, value, kept):
+                deferral = _deferral(error)
+            else:
+                sender.go_on(request, value)
 
     outcome = execute(task, request, on_return)
     value = outcome.value
+    if deferral is not None:
+        raise deferral
     if outcome.state == states.SUCCESS:
         return output
     if outcome.state == states.IGNORED and message.is_workflow_step:
@@ -218,6 +263,52 @@ def work(task: Task, message: Message) -> Any:
     if outcome.state != states.RETRY:
         records.log_state(context, states.FAILURE, value)
     raise value
+
+
+def _output(message: Message, request: Request, result: Any) -> Any:
+    """The job's output for an encoded result. It also shows whether the task stopped its chain."""
+    if message.canvas.chain and not request.chain:
+        return records.as_output({"state": states.SUCCESS, "meta": result})
+    return result
+
+
+def _save_result(sender: WorkerSender, request: Request, value: Any, kept: Kept) -> bool:
+    """Saves the result in the checkpoint. Returns False if it does not fit there."""
+    canvas = sender.message.canvas
+    try:
+        returned = Returned(encode(value), time.time())
+        if (request.callbacks or []) != decode(canvas.callbacks):
+            returned.callbacks = plans.stored_links(request.callbacks)
+        if (request.chain or []) != decode(canvas.chain[::-1]):
+            returned.chain = plans.stored_links(request.chain)
+        sender.context.checkpoint(msgspec.to_builtins(replace(kept, returned=returned)))
+    except (EncodeError, CheckpointTooLarge):
+        return False
+    return True
+
+
+def _deferral(error: Exception) -> RetryLater:
+    reason = f"The task has returned, and its next steps will be submitted later: {error}"
+    return RetryLater(getattr(error, "retry_after", REQUEUE_SECONDS), reason)
+
+
+def _resume(task: Task, sender: WorkerSender, request: Request, kept: Kept) -> Any:
+    """Sends the successors of a task that has returned in an earlier attempt."""
+    returned, kept.returned = kept.returned, None
+    assert returned is not None
+    if returned.callbacks is not None:
+        request.callbacks = decode(returned.callbacks)
+    if returned.chain is not None:
+        request.chain = decode(returned.chain)
+    try:
+        sender.go_on(request, decode(returned.value), waits=False)
+    except (QuorateError, OperationalError) as error:
+        if is_temporary(error) and time.time() - returned.at < DEFER_SECONDS_MAX:
+            raise _deferral(error) from error
+        sender.context.checkpoint(msgspec.to_builtins(kept))  # A replay calls the task again.
+        raise
+    is_stored = _stores_result(task, sender.message)
+    return _output(sender.message, request, returned.value if is_stored else None)
 
 
 def _stores_result(task: Task, message: Message) -> bool:

@@ -15,6 +15,9 @@ from __future__ import annotations
 
 import time
 import uuid as uuids
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +33,7 @@ from .records import Store
 from .request import (
     ACCUMULATE,
     CHORD_UNLOCK,
+    ON_FAILURE,
     PROTOCOL,
     Canvas,
     Member,
@@ -50,6 +54,7 @@ ADDED = -1  # The index of a member that `add_to_chord` has added.
 SENDS_MAX = 100_000  # Each run of a task has so many numbers for the jobs that it sends.
 SLOW_SECONDS = 0.2  # Tasks from a generator are not held back for longer to fill a batch.
 RESEND_SECONDS = 90.0  # Longer than the minute after which a submission quota is renewed.
+MARGIN_SECONDS = 2.0  # Resending stops so long before the time limit, to report the real error.
 
 
 def send(node: Signature) -> Any:
@@ -197,6 +202,10 @@ class Sender:
                 flushed_at = time.monotonic()
         queue = queue or self._queue_of(body)
         body = body or [accumulate(queue)]
+        if "group_id" in lineage and not isinstance(body[-1], group):  # The chord is in a group.
+            body[-1].set(group_id=lineage["group_id"], group_index=lineage["group_index"])
+        if not isinstance(body[0], group) and body[0].options.get("group_id") is None:
+            body[0].set(group_id=header.id)
         if size == 0:
             self._add(plans.called(body, ([],), {}, {}), lineage, member)
             return
@@ -210,9 +219,14 @@ class Sender:
         job_ids = [job_id for _, job_id in self._sent[start:] if job_id]
         try:
             self.add_unlock(message, job_ids)
-        except QuorateError:  # The body was refused, so the header must not go on without it.
-            self.store.run(self.store.client.jobs.cancel_many(job_ids))
+        except QuorateError as error:
+            if not self._will_resend(error):  # The header must not go on without its body.
+                self.store.run(self.store.client.jobs.cancel_many(job_ids))
             raise
+
+    def _will_resend(self, error: Exception) -> bool:
+        """Whether the same jobs will be submitted again after this error."""
+        return False
 
     def add_unlock(self, message: Message, job_ids: list[str]) -> None:
         """Submits a job that checks the header of a chord once these jobs have ended."""
@@ -267,12 +281,29 @@ class WorkerSender(Sender):
         super().__init__(app)
         self.context = context
         self._numbers = count()
+        self._series: tuple[str, defaultdict[str, Iterator[int]]] | None = None
+        self._waits = True
         self._retry_error: dict[str, Any] | None = None
         self.continue_from(message)
 
     def begin_run(self, retries: int) -> None:
-        """A redelivery repeats the unique keys of its run, but a retry must not reuse them."""
+        """Each retry may add to a chord, so it needs new unique keys. A redelivery reuses them."""
         self._numbers = count(retries * SENDS_MAX)
+
+    @contextmanager
+    def _once_per_job(self, series: str) -> Iterator[None]:
+        """Gives the jobs sent in this block the same unique keys in every attempt and retry."""
+        self._series = series, defaultdict(count)
+        try:
+            yield
+        finally:
+            self._series = None
+
+    def _next_number(self, task_name: str) -> str:
+        if self._series is None:
+            return str(next(self._numbers))
+        series, counters = self._series
+        return f"{series}-{next(counters[task_name])}"
 
     def continue_from(self, message: Message) -> None:
         """A worker whose key has no tenant sees the queue `mail` of tenant `red` as `red.mail`. It
@@ -285,14 +316,34 @@ class WorkerSender(Sender):
     def store(self) -> Store:
         return Store(self.app, self.context.queue, self.tenant_prefix)
 
-    def go_on(self, request: Request, value: Any) -> None:
-        """Sends the callbacks and the next step. The task may have changed both in its request."""
+    def go_on(self, request: Request, value: Any, *, waits: bool = True) -> None:
+        """Sends the callbacks and the next step. The task may have changed both in its request.
+        Without `waits`, a temporary error is raised at once, and the caller has to call again."""
         lineage = {"parent_id": request.id, "root_id": request.root_id}
-        for callback in listed(request.callbacks):
-            self.call(plans.plan_of(signature(callback, app=self.app)), value, lineage)
-        if request.chain:
-            plan = plans.restored(reversed(request.chain), self.app)
-            self.call(plan, value, lineage, self.message.canvas.member)
+        self._waits = waits
+        try:
+            for index, callback in enumerate(listed(request.callbacks)):
+                with self._once_per_job(f"link{index}"):
+                    self.call(plans.plan_of(signature(callback, app=self.app)), value, lineage)
+            if request.chain:
+                plan = plans.restored(reversed(request.chain), self.app)
+                with self._once_per_job("next"):
+                    self.call(plan, value, lineage, self.message.canvas.member)
+        finally:
+            self._waits = True
+
+    def _was_sent(self, series: str, plan: Plan, member: Member | None = None) -> bool:
+        """Whether `go_on` has submitted this plan in an earlier attempt of the job."""
+        if self.context.attempt == 1 or (first := next(plans.tasks_in(plan), None)) is None:
+            return False
+        is_chord = isinstance(plan[0], group) and len(plan[0]) and (plan[1:] or member)
+        store = self.store
+        found = store.client.jobs.list(
+            name=CHORD_UNLOCK if is_chord else first.task,  # A chord's last job completes it.
+            queue=self.tenant_prefix + self._queue_of(plan),
+            key=f"after-{self.context.job_id}-{series}-0",
+        )
+        return bool(store.run(found).items)
 
     def call(
         self, plan: Plan, value: Any, lineage: dict[str, Any], member: Member | None = None
@@ -326,10 +377,19 @@ class WorkerSender(Sender):
     def _hand_over(self, request: Request, plan: Plan, parent_id: str | None) -> None:
         """The last task of the plan takes over the id, the callbacks and the place of this task."""
         plan[-1].set(task_id=request.id, group_id=request.group, group_index=request.group_index)
-        plans.add_links(plan, listed(request.callbacks), listed(request.errbacks))
-        plan += plans.restored(reversed(request.chain or []), self.app)
-        lineage = {"parent_id": parent_id, "root_id": request.root_id}
-        self.send(plan, lineage, self.message.canvas.member)
+        # An earlier attempt may have returned and sent its successors before its process died.
+        callbacks = [
+            each
+            for index, each in enumerate(listed(request.callbacks))
+            if not self._was_sent(f"link{index}", plans.plan_of(signature(each, app=self.app)))
+        ]
+        plans.add_links(plan, callbacks, listed(request.errbacks))
+        rest = plans.restored(reversed(request.chain or []), self.app)
+        member = self.message.canvas.member
+        if self._was_sent("next", rest, member):
+            rest, member = [], None
+        with self._once_per_job("instead"):
+            self.send(plan + rest, {"parent_id": parent_id, "root_id": request.root_id}, member)
         request.is_replaced = True
 
     def add_to_chord(self, request: Request, sig: Signature) -> Any:
@@ -351,8 +411,11 @@ class WorkerSender(Sender):
     def _token(self) -> str:
         """The same in every attempt of the job, so that a repeated attempt finds the same chord."""
         secret = self.message.id or self.message.nonce or self.message.root_id
-        text = f"{secret} {self.context.job_id} {next(self._numbers)}"
+        text = f"{secret} {self.context.job_id} {self._next_number('')}"
         return str(uuids.uuid5(uuids.NAMESPACE_OID, text))
+
+    def _will_resend(self, error: Exception) -> bool:
+        return is_temporary(error) and (not self._waits or self.context.name in _INTERNAL_SENDERS)
 
     def _submit(self, requests: list[JobRequest]) -> list[Any]:
         """The task has done its work by now, so an outage or a used-up quota is waited out."""
@@ -360,18 +423,21 @@ class WorkerSender(Sender):
         for request in requests:
             request.depends_on = [*(request.depends_on or ()), job_id]
             if request.unique_key is None:
-                request.unique_key = f"after-{job_id}-{next(self._numbers)}"
+                request.unique_key = f"after-{job_id}-{self._next_number(request.name)}"
                 request.unique_ttl_seconds = 1
         give_up_at = time.monotonic() + RESEND_SECONDS
+        if self.context.stop_at:
+            give_up_at = min(give_up_at, self.context.stop_at - MARGIN_SECONDS)
         while True:
             try:
                 return super()._submit(requests)
             except (QuorateError, OperationalError) as error:
-                if not is_temporary(error) or time.monotonic() > give_up_at:
+                if not (self._waits and is_temporary(error)) or time.monotonic() > give_up_at:
                     raise
             time.sleep(1)
 
 
+_INTERNAL_SENDERS = (CHORD_UNLOCK, ON_FAILURE)  # After a temporary error they run again.
 _KEPT_IN_RETRY = (
     *("priority", "expires", "time_limit", "soft_time_limit", "ignore_result"),
     "replaced_task_nesting",

@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -19,7 +20,7 @@ from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
 from . import ids, progress, records, states
 from .exceptions import TaskRevokedError
 from .records import MOVED, State, Store
-from .request import STATE
+from .request import STATE, ending
 from .serialization import decode
 
 if TYPE_CHECKING:
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 1.0
 SEARCHES_MAX = 16  # So many results of a group are polled by tag at a time.
-REVOCATION_DAYS = 30
 
 
 class Patience:
@@ -78,7 +78,26 @@ class Lookup:
     def _store(self) -> Store:
         return Store(self._app)
 
+    def _own_state(self) -> Seen | None:
+        """Celery stores a task's state before it calls the hooks. Here the state is stored when the
+        job ends, so the hooks get it from memory."""
+        if (request := ending(self._id)) is None:
+            return None
+        outcome = request.outcome
+        seen = Seen(outcome.state, name=request.task, worker=request.hostname)
+        seen.queue = (request.delivery_info or {}).get("routing_key")
+        if outcome.state == states.SUCCESS:
+            seen.output = decode(request.stored_result)
+        else:
+            cause = getattr(outcome.value, "exc", None) if outcome.state == states.RETRY else None
+            seen.output, seen.traceback = cause or outcome.value, outcome.info.traceback
+        if outcome.state != states.RETRY:
+            seen.finished_at = datetime.now(UTC)
+        return seen
+
     def now(self) -> Seen:
+        if (own := self._own_state()) is not None:
+            return own
         if self._ended is None:
             seen = self._store.run(self._look())
             if seen.state not in states.READY_STATES:
@@ -88,6 +107,8 @@ class Lookup:
 
     def end(self, timeout: float | None) -> Seen | None:
         """Waits for a final state. Returns None after the timeout."""
+        if (own := self._own_state()) is not None and own.state != states.RETRY:
+            return own
         if self._ended is None:
             self._ended = self._store.run(self._wait(Patience(timeout)))
         return self._ended
@@ -218,11 +239,11 @@ class Lookup:
         if job is not None and job.name != STATE:
             state["void"] = True  # A running task keeps its state.
         store = Store(self._app, None if job is None else job.queue)
-        await store.write([self._id], state, key_days=REVOCATION_DAYS)
+        await store.write_revocation(self._id, state)
         if job is None:
             job = next((each for each in await store.jobs_of(self._id) if each.name != STATE), None)
             if job is not None and job.status == "running" and not terminate:
-                await store.write([self._id], {**state, "void": True}, key_days=REVOCATION_DAYS)
+                await store.write_revocation(self._id, {**state, "void": True})
         else:
             job = await self._find()
         await self._cancel(job, terminate)
@@ -271,6 +292,6 @@ def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
             for wait in waits:
                 wait.cancel()
 
-    lookups = [lookup for lookup in lookups if lookup._ended is None]
+    lookups = [lookup for lookup in lookups if lookup._ended is None and not ending(lookup._id)]
     if lookups:
         lookups[0]._store.run(follow())

@@ -14,7 +14,7 @@ from ...application.watchers import Watcher
 from . import signals, states
 from .exceptions import LOST, TIMEOUT, exception_of
 from .execution import ExceptionInfo, Kept, Outcome, request_of_job, tell
-from .request import Message
+from .request import Message, running
 
 if TYPE_CHECKING:
     from ...application.context import Context
@@ -42,7 +42,8 @@ class Losses(Watcher):
             client, thread = self._app.scheduler.sync_parts()
             payload: Any = thread.call(client.jobs.get(context.job_id)).payload
             request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
-            tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
+            with running(task, request):
+                tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
         except Exception:
             logger.exception(
                 "%s: nobody was told that job %s has failed", task.name, context.job_id

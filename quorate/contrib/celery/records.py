@@ -9,12 +9,17 @@ places:
 * In a record, if the task has no job: its chain failed earlier, or it was revoked in advance.
   A record is a cancelled job of the task `celery.state` that has the tags of the task ids.
 
+The record of a revocation is a delayed job instead, because a backup without history has only
+unfinished jobs. The worker that applies the revocation cancels the record. Otherwise the record
+runs after `REVOCATION_DAYS`, and does nothing.
+
 The newest job with the tag of a task id decides that task's state. Searching by tag is slow, so a
 record that matters to a task which is found without a search has the task id as its unique key.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 import sys
 from collections.abc import Coroutine, Sequence
@@ -24,13 +29,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...aliases import current_name, stored_name
-from ...clients.requests import job_request
+from ...clients.requests import JobRequest, job_request
 from ...clients.views import JobView
-from ...errors import AccessDenied, Conflict, Unavailable
+from ...errors import AccessDenied, Conflict, QuorateError, Unavailable
 from ...wire.parsing.job_fields import TAGS_MAX
 from . import ids, states
 from .exceptions import ChordError, EncodeError, TaskRevokedError, exception_of, unreachable
 from .request import STATE, Message
+from .routes import queue_name, route_of
 from .serialization import TYPE, VALUE, decode, encode
 
 if TYPE_CHECKING:
@@ -42,6 +48,7 @@ State = dict[str, Any]
 
 MOVED = "MOVED"  # A newer job has taken over the task id.
 DAY_SECONDS = 86_400
+REVOCATION_DAYS = 30
 LOG_PREFIX = "celery state: "
 LOG_CHARS_MAX = 8_000  # The traceback has to fit into the log as well.
 
@@ -125,6 +132,10 @@ def log_state(context: Context, state: str, error: BaseException) -> None:
         context.log(LOG_PREFIX + text)
 
 
+def _revocation_key(task_id: str, queue: str) -> str:
+    return "revoked-" + hashlib.sha256(f"{queue} {task_id}".encode()).hexdigest()[:32]
+
+
 class Store:
     """Reads jobs and writes records. A worker that serves several tenants gives `tenant_prefix`."""
 
@@ -159,19 +170,80 @@ class Store:
                 await self.client.jobs.cancel(handle.id)
         return handles[0].id
 
+    async def write_revocation(self, task_id: str, state: State) -> None:
+        """Stores a revocation in this store's queue. A worker whose key is limited to other queues
+        cannot see it there, so with access control the other Celery queues get a copy."""
+        seconds = REVOCATION_DAYS * DAY_SECONDS
+
+        def request(queue: str) -> JobRequest:
+            options = {"queue": queue, "delay": seconds, "tags": [ids.task_tag(task_id)]}
+            options |= {"key": _revocation_key(task_id, queue), "key_ttl": seconds}
+            return job_request(STATE, Message(kwargs=state), options | {"on_conflict": "replace"})
+
+        try:
+            await self.client.submit_request(request(self._queue))
+        except AccessDenied as error:
+            raise AccessDenied(
+                f"Task {task_id} was not revoked. It is running or has no job yet, so revoking it "
+                f"needs a key that may submit to the queue {self._queue!r}: {error}",
+                status=error.status,
+            ) from error
+        if self.client.transport.credentials.key() is None:
+            return
+        for queue in sorted(await self._celery_queues() - {self._queue, "*"}):
+            with suppress(AccessDenied):  # A key cannot revoke the tasks of other teams' queues.
+                await self.client.submit_request(request(queue))
+
+    async def _celery_queues(self) -> set[str]:
+        """The queues that the application names, and those that Celery workers serve now."""
+        from .worker import queues_of
+
+        app = self.app
+        queues = {app.conf.task_default_queue, *queues_of(app)}
+        for name, task in app.tasks.items():
+            with suppress(LookupError, TypeError, ValueError):  # A router may need the arguments.
+                queues.add(queue_name(task.queue or route_of(app, name, (), {}, {}).get("queue")))
+        try:
+            workers = await self.client.workers.list()
+        except QuorateError as error:
+            if error.status not in (0, 403) or isinstance(error, Unavailable):
+                raise
+            workers = []  # The key may not list workers, or the cluster is that of a test.
+        queues.update(queue for each in workers if STATE in each.tasks for queue in each.queues)
+        return queues - {None, ""}
+
+    async def release_revocation(self, task_id: str) -> None:
+        """Moves the records of an applied revocation from the replicated state to the history."""
+        with suppress(QuorateError):  # A record that remains ends by itself.
+            for job in await self.jobs_of(task_id):
+                if job.name == STATE and not job.finished:
+                    await self.client.jobs.cancel(job.job_id)
+
+    async def _has_revocation(self, task_id: str) -> bool:
+        """Checks the job's queue, and the default queue, which every revocation in advance uses."""
+        for queue in dict.fromkeys((self._queue, self.app.conf.task_default_queue)):
+            key = _revocation_key(task_id, queue)
+            try:
+                if (await self.client.jobs.list(name=STATE, queue=queue, key=key)).items:
+                    return True
+            except AccessDenied:
+                if queue == self._queue:
+                    raise
+        return False
+
     async def has_record(self, task_id: str) -> bool:
         return bool((await self.client.jobs.list(name=STATE, key=task_id)).items)
 
     async def jobs_of(self, task_id: str) -> list[JobView]:
         """The latest jobs and records of a task, newest first."""
-        page = await self.client.jobs.list(tag=ids.task_tag(task_id), limit=10)
+        page = await self.client.jobs.list(tag=ids.task_tag(task_id), limit=100)
         return [job for job in page.items if job.queue.startswith(self._prefix)]
 
     async def is_revoked(self, task_id: str, job_id: str) -> bool:
         """Whether the task was revoked while this job could not be cancelled. An older revocation
         is used up once a job has followed it, so a task id can be used again."""
         # The unique keys of a tenant cannot be read from outside the tenant.
-        if not self._prefix and not await self.has_record(task_id):
+        if not self._prefix and not await self._has_revocation(task_id):
             return False
         others = [job for job in await self.jobs_of(task_id) if job.job_id != job_id]
         if not others or others[0].name != STATE:

@@ -100,11 +100,15 @@ class Request:
         self.headers: dict[str, Any] | None = None
         self.delivery_info: dict[str, Any] | None = None
         self.hostname: str | None = None
+        self.callbacks: Any = None
+        self.chain: Any = None
         self.is_entered = False  # its function has been called
         self.wanted_retry: Exception | None = None  # by `retry(throw=False)`
         self.said_state: tuple[str, Any] | None = None  # by `update_state`
         self.replaced_task_nesting = 0
         self.is_replaced = False  # Another job has taken over the task id.
+        self.outcome: Any = None  # In a worker, the Outcome that the hooks are being called for.
+        self.stored_result: Any = None  # The encoded return value, unless the result is ignored.
         self.sender: Any = None  # In a worker, the WorkerSender of the job.
         self.__dict__.update(known)
 
@@ -150,6 +154,14 @@ def request_of(task: Task) -> Request:
         if known is task:
             return request
     return Request()
+
+
+def ending(task_id: str) -> Request | None:
+    """The request with this id, if its hooks are running here and its outcome is not stored yet."""
+    for _, request in _running.get():
+        if request.outcome is not None and request.id == task_id:
+            return request
+    return None
 
 
 def current() -> tuple[Task, Request] | None:

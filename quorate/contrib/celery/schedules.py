@@ -179,4 +179,7 @@ def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> di
             "enable_utc=False: say where the clock stands that a crontab goes by, such as "
             "timezone='Europe/Berlin'"
         )
-    return {"schedule": value.line, "timezone": timezone}
+    timing: dict[str, Any] = {"schedule": value.line, "timezone": timezone}
+    if timezone not in ("UTC", "Etc/UTC"):  # Celery's rule for daylight saving time changes.
+        timing["dst"] = {"gap": "shift", "overlap": "first"}
+    return timing
