@@ -1,7 +1,11 @@
-"""The HTTP edge: everything a client or worker may say to a node, and nothing about how it is done.
+"""The node's HTTP API, for clients and workers.
 
-`app.build_app` puts it together; one file per resource holds its rows of the route table, from
-which routing, decoding and the OpenAPI document follow. Speaks to the node only through `Services`.
+`build_app` assembles the aiohttp application. Each resource module registers its `Endpoint`s in a
+`Routes` table (see `routing`), from which routing, request decoding and the OpenAPI document are
+derived. A handler receives a decoded `Call` and raises `ProblemError` to reject it.
+
+Invariants: handlers reach the node only through `Services`. They change the replicated state only
+by proposing commands.
 """
 
 from cluster.api.app import build_app

@@ -1,4 +1,4 @@
-"""/v1/alerts: what shall not be, and whom to tell. /v1/incidents: when it was."""
+"""/v1/alerts and /v1/incidents: the routes that manage alert rules and list when they fired."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ routes = Routes("alerts")
 
 
 def _watching(name: str, watch: Watch) -> Iterator[Schema]:
-    """An alert that watches this, with what it may be of. A tenant's are judged by `_row`."""
+    """Yields the JSON schemas of valid alerts on this metric, one per scope. `_row` applies the
+    further rules for tenants."""
     fields: dict[str, Schema] = {
         **dict.fromkeys(SCOPES, NULL),
         "limit": {"minimum": watch.least, "maximum": watch.most},
@@ -68,7 +69,8 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
 
 
 def _incident(row: Incident) -> IncidentView:
-    job_ids = () if WHO.get().tenant else row.job_ids  # they are the cluster's
+    # The notification jobs belong to the cluster.
+    job_ids = () if WHO.get().tenant else row.job_ids
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
     text = RUN_FAILED if quotes_output and not WHO.get().sees_payloads else row.text
     return IncidentView(
@@ -79,7 +81,7 @@ def _incident(row: Incident) -> IncidentView:
 
 
 def _open(services: Services) -> dict[str, list[Incident]]:
-    """By the name of the alert."""
+    """Returns the open incidents by alert name."""
     found: dict[str, list[Incident]] = {}
     table = incidents(services.raft.state)
     for (name, _), incident_id in table.open.items():
@@ -87,7 +89,7 @@ def _open(services: Services) -> dict[str, list[Incident]]:
     return found
 
 
-def _answer(row: Alert, going_on: Sequence[Incident]) -> AlertView:
+def _answer(row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
     subject = shown(row.subject) or None
     queue, task, schedule, checkin = (
         subject if told_scope(row.scope) == each else None for each in SCOPES
@@ -96,8 +98,8 @@ def _answer(row: Alert, going_on: Sequence[Incident]) -> AlertView:
         shown(row.name), row.watch, row.limit, queue, task, schedule,
         seconds_or_none(row.window_ms), row.for_ms / 1000, row.quiet_ms / 1000,
         list(map(shown, row.notify)), row.note,
-        time_field(row.changed_ms), len(going_on), list(map(_incident, going_on[:OPEN_SHOWN])),
-        checkin,
+        time_field(row.changed_ms), len(open_incidents),
+        list(map(_incident, open_incidents[:OPEN_SHOWN])), checkin,
     )  # fmt: skip
 
 
@@ -112,9 +114,9 @@ def _find(call: Call[Any, Any]) -> Alert:
 @routes.add("GET", "/v1/alerts", "List the alerts by name", need=READ_TENANT)
 async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
     rows, prefix = list(alerts(call.services.raft.state).rows()), WHO.get().prefix
-    going_on = _open(call.services)
+    open_incidents = _open(call.services)
     own_rows = (row for row in rows if row.name.startswith(prefix))
-    answers = (_answer(row, going_on.get(row.name, ())) for row in own_rows)
+    answers = (_answer(row, open_incidents.get(row.name, ())) for row in own_rows)
     return Items[AlertView](await in_slices(call.services, answers))
 
 
@@ -129,13 +131,13 @@ async def get_alert(call: Call[None, Query]) -> AlertView:
 @routes.add(
     "PUT",
     "/v1/alerts/{name}",
-    "Create an alert, or set all of it",
+    "Create or replace an alert",
     need=OPERATE_TENANT,
     places={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
-    """One message when it fires, one a day while it lasts, one when it is over."""
+    """An alert notifies its channels when it fires, once a day while it lasts, and when it ends."""
     state, name = call.services.raft.state, own(call.path("name"))
     row = _row(call.services, name, call.body)
     require_few("alerts", name, alerts(state).by_name)
@@ -149,12 +151,12 @@ async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
 @routes.add(
     "DELETE",
     "/v1/alerts/{name}",
-    "Delete an alert; nobody is told that its incidents are over",
+    "Delete an alert without notifying anybody that its incidents are over",
     need=OPERATE_TENANT,
     problems=("unknown_alert", "feature_level"),
 )
 async def delete_alert(call: Call[None, Query]) -> None:
-    """Only what pages until it is told to stop hears of it, as PagerDuty does."""
+    """Only paging channels such as PagerDuty are notified, so that they stop paging."""
     row = _find(call)
     if last := ends(call.services.raft.state, row):
         await call.services.proposer.propose_all(last)
@@ -177,48 +179,64 @@ async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
 # -- what a request says -------------------------------------------------------------------------
 
 
-def _row(services: Services, name: str, said: AlertRequest) -> Alert:
-    """Raises ProblemError."""
-    watch = WATCHES[said.watch]
-    if said.watch == "checkins":
+def _row(services: Services, name: str, request: AlertRequest) -> Alert:
+    """Validates a request and builds its `Alert`. Raises ProblemError."""
+    watch = WATCHES[request.watch]
+    if request.watch == "checkins":
         require_level(services.raft.feature_level, CHECKIN.level, "alerts on check-ins need")
-    if not watch.least <= said.limit <= watch.most:
-        raise refuse("/limit", f"of {said.watch} it is {watch.least:g} to {watch.most:g}")
-    if said.window_seconds is not None and not watch.window_ms:
-        raise refuse("/window_seconds", f"belongs to failure_rate, not to {said.watch}")
-    scope, subject = _subject(services, watch, said)
+    if not watch.least <= request.limit <= watch.most:
+        raise refuse(
+            "/limit", f"the limit for {request.watch} must be {watch.least:g} to {watch.most:g}"
+        )
+    if request.window_seconds is not None and not watch.window_ms:
+        raise refuse(
+            "/window_seconds", f"this field applies only to failure_rate, not to {request.watch}"
+        )
+    scope, subject = _subject(services, watch, request)
     known = channels(services.raft.state).by_name
-    for place, channel in enumerate(said.notify):
+    for place, channel in enumerate(request.notify):
         if own(channel) not in known:
             raise refuse(f"/notify/{place}", f"there is no channel {channel!r}: create it first")
-    window_ms = watch.window_ms if said.window_seconds is None else ms(said.window_seconds)
+    window_ms = watch.window_ms if request.window_seconds is None else ms(request.window_seconds)
     return Alert(
-        name, said.watch, said.limit, scope, subject, window_ms, ms(said.for_seconds),
-        ms(said.quiet_seconds), tuple(dict.fromkeys(map(own, said.notify))), said.note,
+        name, request.watch, request.limit, scope, subject, window_ms, ms(request.for_seconds),
+        ms(request.quiet_seconds), tuple(dict.fromkeys(map(own, request.notify))), request.note,
     )  # fmt: skip
 
 
-def _subject(services: Services, watch: Watch, said: AlertRequest) -> tuple[str, str]:
-    given = [(scope, getattr(said, scope)) for scope in SCOPES if getattr(said, scope) is not None]
+def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[str, str]:
+    given = [
+        (scope, getattr(request, scope)) for scope in SCOPES if getattr(request, scope) is not None
+    ]
     if not given and watch.whole and not WHO.get().tenant:
         return "", ""
     if len(given) != 1:
         scopes = ", ".join(watch.scopes)
-        raise refuse("", f"say of what: one of {scopes}" if scopes else "this is of the cluster")
+        raise refuse(
+            "",
+            f"say what the alert watches: give exactly one of {scopes}"
+            if scopes
+            else "this alert applies only to the whole cluster",
+        )
     ((scope, subject),) = given
     if scope not in watch.scopes:
         raise refuse(
-            f"/{scope}", f"{said.watch} is watched of {' or '.join(watch.scopes) or 'all'}"
+            f"/{scope}",
+            f"{request.watch} can be watched only for: "
+            f"{' or '.join(watch.scopes) or 'the whole cluster'}",
         )
     if subject == EACH:
         if not watch.each:
-            raise refuse(f"/{scope}", f"{said.watch} is watched of one {scope}: name it")
+            raise refuse(
+                f"/{scope}",
+                f"{request.watch} can be watched for only one {scope} at a time: name it",
+            )
     elif scope == "schedule" and views.schedule(services.raft.state, own(subject)) is None:
         raise refuse("/schedule", f"there is no schedule {subject!r}")
     elif scope == "checkin" and checkins(services.raft.state).find(own(subject)) is None:
         raise refuse("/checkin", f"there is no check-in {subject!r}")
     if scope == "task" and WHO.get().tenant:
-        if said.watch == "workers":
+        if request.watch == "workers":
             raise refuse("/task", "workers are counted for all tenants together: watch a queue")
         require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
         scope = TENANT_TASK

@@ -1,8 +1,8 @@
-"""Puts the edge together: the rows of every resource, and what stands before each of them.
+"""Builds the aiohttp application from the route table and the middlewares.
 
-Order of a request: answers get their headers and errors become problems; pages of other origins are
-turned away, and so is who has no key for it; who takes an old answer gets one that others have got;
-what only the leader can answer goes there; then the row's handler.
+A request passes through these layers in order: conversion of errors to problem documents, the
+cross-origin check, decryption, authentication, the response cache, forwarding to the leader, and
+the route's handler.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ log = logging.getLogger("quorate.api")
 
 
 def build_app(services: Services) -> web.Application:
-    """The node's HTTP application; runs wherever an aiohttp runner puts it."""
+    """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
     edge, keyring, submissions = _Edge(services), Keyring.of(services), Submissions()
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,
@@ -72,7 +72,7 @@ def build_app(services: Services) -> web.Application:
 
 
 class _Edge:
-    """What stands before every handler."""
+    """The outermost middlewares, and the hook that adds the common response headers."""
 
     def __init__(self, services: Services) -> None:
         self._raft = services.raft
@@ -84,16 +84,16 @@ class _Edge:
             self._methods.setdefault(place.path, set()).update(place.methods)
 
     async def sign(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Every answer names the leader and how far the answering node has come."""
+        """Adds the headers with the leader's address and this node's applied log index."""
         headers = response.headers
         if INDEX_HEADER in headers:
-            return  # passed on: the leader has signed it
+            return  # A forwarded response already has the leader's headers.
         headers[INDEX_HEADER] = str(self._raft.applied_index)
-        headers["X-Content-Type-Options"] = "nosniff"  # results are what somebody's job returned
+        headers["X-Content-Type-Options"] = "nosniff"  # Job outputs are untrusted content.
         leader = self._raft.leader_http
         if leader is not None:
             headers[LEADER_HEADER] = leader
-        if not self._history.is_complete and _tells_past(request):
+        if not self._history.is_complete and _reads_history(request):
             headers[HISTORY_HEADER] = "incomplete"
 
     @web.middleware
@@ -103,7 +103,7 @@ class _Edge:
             if isinstance(served, Served) and not served.is_loaded:
                 await served.load()
             _require_plain(request)
-            if self._overload.stage >= SLOW_FROM and _tells_past(request):
+            if self._overload.stage >= SLOW_FROM and _reads_history(request):
                 await asyncio.sleep(SLOW_S)
             return await handler(request)
         except asyncio.CancelledError:
@@ -115,7 +115,9 @@ class _Edge:
                 problem = ProblemError("bad_request", "the connection was closed")
             if problem is None:
                 log.exception("%s %s failed", request.method, request.path)
-                problem = ProblemError("internal", "the node failed to answer; see its log")
+                problem = ProblemError(
+                    "internal", "an internal error kept the node from answering; see the node's log"
+                )
             row = _row(request)
             if row is not None and row.on_refusal is not None:
                 row.on_refusal(request, problem)
@@ -124,13 +126,13 @@ class _Edge:
             return problem.response(request)
 
     def _misaddressed(self, request: web.Request, error: Exception) -> ProblemError | None:
-        """Of a fixed path only its own methods are offered, not those of paths with a parameter
-        that it would fit as well."""
+        """Returns a better error for a wrong path or method. A 405 for a fixed path lists only that
+        path's methods, not those of parameterised paths that also match."""
         if isinstance(error, web.HTTPNotFound) and (
             request.path.endswith("/") or "//" in request.path
         ):
-            told = "no resource has this path: leave out slashes at its end, and doubled ones"
-            return ProblemError("not_found", told)
+            message = "no resource has this path: leave out slashes at its end, and doubled slashes"
+            return ProblemError("not_found", message)
         if not isinstance(error, web.HTTPMethodNotAllowed):
             return None
         return method_not_allowed(self._methods.get(request.path, error.allowed_methods))
@@ -156,7 +158,7 @@ def _row(request: web.Request) -> Endpoint | None:
     return served.endpoint if isinstance(served, Served) and served.is_loaded else None
 
 
-def _tells_past(request: web.Request) -> bool:
+def _reads_history(request: web.Request) -> bool:
     row = _row(request)
     return row is not None and row.past
 

@@ -1,4 +1,4 @@
-"""Breakers, opened and closed by hand: what jobs call is known to be down, or up again."""
+"""The routes that open and close circuit breakers manually."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ routes = Routes("queues", {"name": Label, "key": Label, "value": Label})
 @routes.add(
     "POST",
     "/v1/tasks/{name}/breaker",
-    "Hold jobs of this name back until one succeeds, or no more",
+    "Open or close the circuit breaker of a task",
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
@@ -38,7 +38,7 @@ async def break_task(call: Call[BreakerRequest, Query]) -> TaskNameView:
 @routes.add(
     "POST",
     "/v1/limits/{key}/{value}/breaker",
-    "Hold jobs with this key back until one succeeds, or no more",
+    "Open or close the circuit breaker of one value of a key",
     need=OPERATE,
     problems=("feature_level",),
 )
@@ -49,7 +49,7 @@ async def break_key(call: Call[BreakerRequest, Query]) -> LimitView:
 
 
 async def _set_breaker(
-    services: Services, kind: Literal["task", "key"], name: str, value: str, said: BreakerRequest
+    services: Services, kind: Literal["task", "key"], name: str, value: str, request: BreakerRequest
 ) -> None:
     require_level(services.raft.feature_level, SHARING, "breakers need")
-    await propose(services, SetBreaker(kind, name, value, said.open, said.note))
+    await propose(services, SetBreaker(kind, name, value, request.open, request.note))

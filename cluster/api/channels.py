@@ -1,4 +1,5 @@
-"""/v1/channels: ways to tell people of alerts."""
+"""/v1/channels: the routes that manage and test notification channels, such as email or
+webhooks."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ from quorate.wire.parsing.secret_addresses import MailAddress, filled_url
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
 WARNINGS_MAX = 5
-TEST_SECONDS = 30.0  # people wait for it
+TEST_SECONDS = 30.0  # short, because a person is waiting for the result
 routes = Routes("alerts")
 
 
@@ -49,7 +50,7 @@ def _answer(services: Services, row: Channel) -> ChannelView:
 
 
 def _server(row: Channel) -> str | None:
-    """None: the address is a secret."""
+    """Returns the channel's host name, or None if its URL is missing, invalid or a secret."""
     if not row.url or row.url.startswith("secret:"):
         return None
     try:
@@ -61,7 +62,7 @@ def _server(row: Channel) -> str | None:
 
 
 def channel_warnings(services: Services) -> list[str]:
-    """What keeps people from hearing of alerts, as far as the channels of who asks go."""
+    """Returns warnings about the caller's channels that may not deliver alerts."""
     state, who = services.raft.state, WHO.get()
     if who.queues and not who.tenant:
         return []
@@ -71,15 +72,17 @@ def channel_warnings(services: Services) -> list[str]:
         for kind, name in zip(kinds, MESSAGES, strict=True):
             if (control := views.control(state, kind, name)).paused_ms:
                 why = f", as {control.note}" if control.note else ""
-                warnings.append(f"nobody is told of alerts{why}: `quorate {kind}s resume {name}`")
+                warnings.append(
+                    f"alert notifications are paused{why}: run `quorate {kind}s resume {name}`"
+                )
     rows = [row for row in channels(state).rows() if row.name.startswith(who.prefix)]
     broken = [row for row in rows if row.broken_ms]
     for row in broken[:WARNINGS_MAX]:
         since = time_text(row.broken_ms)
         warnings.append(f"alerts have not reached {shown(row.name)} since {since}: {row.error}")
     if len(broken) > WARNINGS_MAX:
-        warnings.append(f"nor have they reached {len(broken) - WARNINGS_MAX} other channels")
-    if services.raft.feature_level >= HOLDS:  # below, nobody knows
+        warnings.append(f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels")
+    if services.raft.feature_level >= HOLDS:  # Lower levels do not record deliveries.
         used = {name for alert in alerts(state).rows() for name in alert.notify}
         new = [shown(row.name) for row in rows if not row.tried_ms and row.name in used]
         if new:
@@ -110,19 +113,19 @@ async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
 @routes.add(
     "PUT",
     "/v1/channels/{name}",
-    "Create a channel, or set all of it",
+    "Create or replace a channel",
     need=OPERATE_TENANT,
     places={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
-    said, name = call.body, own(call.path("name"))
-    _check_url(said)
-    _check_secret(said)
+    request, name = call.body, own(call.path("name"))
+    _check_url(request)
+    _check_secret(request)
     require_few("channels", name, channels(call.services.raft.state).by_name)
     row = Channel(
-        name, said.kind, _own_secrets(said.url), _own_secrets(said.secret), said.sender or "",
-        tuple(said.receivers or ()),
+        name, request.kind, _own_secrets(request.url), _own_secrets(request.secret),
+        request.sender or "", tuple(request.receivers or ()),
     )  # fmt: skip
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
@@ -132,29 +135,34 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
 
 
 def _own_secrets(text: str | None) -> str:
-    """`secret://key` of a tenant is its own one for ever, whoever sends what the channel tells."""
+    """Adds the caller's tenant to each `secret://name`, so it always means that tenant's secret."""
     return REFERENCE.sub(lambda found: f"secret://{own(found[1])}", text or "")
 
 
-def _check_url(said: ChannelRequest) -> None:
-    if said.url is None:
+def _check_url(request: ChannelRequest) -> None:
+    if request.url is None:
         return
-    is_mail = said.kind == "email"
-    if not re.search(SMTP if is_mail else HTTP, said.url):
+    is_mail = request.kind == "email"
+    if not re.search(SMTP if is_mail else HTTP, request.url):
         start = "smtp:// or smtps://" if is_mail else "http:// or https://"
-        raise refuse("/url", f"it begins with {start}, or is secret://name")
-    if is_mail and not said.url.startswith("secret:"):
+        raise refuse("/url", f"the URL must begin with {start}, or be secret://name")
+    if is_mail and not request.url.startswith("secret:"):
         try:
-            MailAddress.parse(said.url, lambda name: name)
+            MailAddress.parse(request.url, lambda name: name)
         except ValueError as error:
             raise refuse("/url", str(error)) from None
 
 
-def _check_secret(said: ChannelRequest) -> None:
-    """One that is stored apart is looked at when the channel is tested."""
-    secret = said.secret or ""
-    if said.kind == "webhook" and secret and "secret://" not in secret and not library_key(secret):
-        raise refuse("/secret", f"{UNREADABLE}: take what `openssl rand -base64 24` gives")
+def _check_secret(request: ChannelRequest) -> None:
+    """Validates an inline webhook secret. A stored secret is checked when the channel is tested."""
+    secret = request.secret or ""
+    if (
+        request.kind == "webhook"
+        and secret
+        and "secret://" not in secret
+        and not library_key(secret)
+    ):
+        raise refuse("/secret", f"{UNREADABLE}: generate one with `openssl rand -base64 24`")
 
 
 @routes.add(
@@ -168,32 +176,34 @@ async def delete_channel(call: Call[None, Query]) -> None:
     name = _find(call).name
     users = [row.name for row in alerts(call.services.raft.state).rows() if name in row.notify]
     if users:
-        raise ProblemError("in_use", f"the alert {shown(users[0])!r} uses it: change that first")
+        raise ProblemError(
+            "in_use", f"the alert {shown(users[0])!r} uses this channel: change that alert first"
+        )
     await propose(call.services, SetChannel(name))
 
 
 @routes.add(
     "POST",
     "/v1/channels/{name}/test",
-    "Send a message to see whether it arrives",
+    "Send a test message through a channel",
     need=OPERATE_TENANT,
     once=True,
     problems=("unknown_channel",),
 )
 async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
-    """Answers when it was sent, or why it was not."""
+    """The response says whether the message was delivered and, if not, why."""
     services, row = call.services, _find(call)
     now_ms = services.clock.now_ms()
     key = f"test-{secrets.token_hex(8)}"
     incident = Incident(0, "test", "", "this channel works", now_ms, now_ms, key=key)
     alert = Alert("test", "waiting", 1)
     where = services.settings.dashboard_url or services.raft.leader_http or ""
-    told = Message(f"msg_{key}", "test", alert, incident, where)
+    message = Message(f"msg_{key}", "test", alert, incident, where)
     sender = sender_of(
         services.settings, services.raft, services.clock, services.data_keys, TEST_SECONDS
     )
     try:
-        answer = DeliveryView(True, await sender.test(row, told))
+        answer = DeliveryView(True, await sender.test(row, message))
     except NotSent as error:
         answer = DeliveryView(False, str(error))
     finally:

@@ -1,6 +1,7 @@
-"""/v1/checkins: work that runs elsewhere, when it is expected, and what it tells.
+"""/v1/checkins: heartbeat monitoring for work that runs outside the cluster, such as cron jobs.
 
-It tells at an address of its own, which needs no key: `backup.sh && curl -fsS .../v1/checkins/...`.
+The work reports to a secret URL that needs no API key: `backup.sh && curl -fsS
+.../v1/checkins/...`.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label
 
 SECRET_BYTES = 18
-EARLY_PART = 4  # what comes so little before it is expected was meant for that time
+EARLY_PART = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
 REPEATED_MS = 1_000
 
 routes = Routes("checkins")
@@ -55,7 +56,7 @@ Ending = Annotated[
 
 
 class HearQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """Of a GET that changes something, so the leader answers it."""
+    """The query of a GET that writes. It is not a `ReadQuery`, so the leader answers it."""
 
 
 def _answer(call: Call[Any, Any], row: Checkin) -> CheckinView:
@@ -85,21 +86,21 @@ async def get_checkin(call: Call[None, ReadQuery]) -> CheckinView:
     return _answer(call, named_row(call, checkins(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create a check-in, or set all of it", need=OPERATE_TENANT, **ONE)
+@routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ONE)
 async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
-    """Its address stays as it is: for another one, delete it first."""
-    said, name, planner = call.body, own(call.path("name")), call.services.planner
+    """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
+    given, name, planner = call.body, own(call.path("name")), call.services.planner
     table = checkins(call.services.raft.state)
     require_few("checkins", name, table.by_name, ADDRESSES_MAX)
-    every_ms = ms(said.every_seconds) if said.every_seconds is not None else 0
-    plan = Plan((Trigger(said.schedule or "", every_ms),), timezone=said.timezone)
+    every_ms = ms(given.every_seconds) if given.every_seconds is not None else 0
+    plan = Plan((Trigger(given.schedule or "", every_ms),), timezone=given.timezone)
     try:
         plan, _ = await planner.plan_put(plan, name, planner.now_ms)
     except TimingError as error:
         raise refuse(error.field, str(error)) from None
     row = Checkin(
-        name, secrets.token_urlsafe(SECRET_BYTES), plan, ms(said.grace_seconds),
-        0 if said.longest_seconds is None else ms(said.longest_seconds), said.note,
+        name, secrets.token_urlsafe(SECRET_BYTES), plan, ms(given.grace_seconds),
+        0 if given.longest_seconds is None else ms(given.longest_seconds), given.note,
         _next_ms(call, plan, name, planner.now_ms),
     )  # fmt: skip
     await propose(call.services, PutCheckin(row))
@@ -122,36 +123,41 @@ SUCCESS = "/v1/checkins/{name}/{secret}"
 PLACES = {"name": AddressName, "secret": Label}
 
 
-@routes.add("GET", SUCCESS, "It has run", places=PLACES, **HEARD)
+@routes.add("GET", SUCCESS, "Report a successful run", places=PLACES, **HEARD)
 async def hear_success(call: Call[None, HearQuery]) -> None:
-    """The address is that of the check-in's `path`. HEAD does the same."""
-    await _hear(call, "success")
+    """The URL is the check-in's `path`. HEAD has the same effect."""
+    await _record_ping(call, "success")
 
 
 @routes.add(
-    "POST", SUCCESS, "It has run, and says something", places=PLACES, decodes=False, **HEARD
+    "POST",
+    SUCCESS,
+    "Report a successful run, with a message",
+    places=PLACES,
+    decodes=False,
+    **HEARD,
 )
 async def hear_text(call: Call[None, Query]) -> None:
-    """The end of the body is kept, as text."""
-    await _hear(call, "success")
+    """The end of the body is stored as the check-in's message."""
+    await _record_ping(call, "success")
 
 
 @routes.add(
-    "GET", f"{SUCCESS}/{{ending}}", "It begins, or has ended", places={**PLACES, "ending": Ending},
-    **HEARD,
+    "GET", f"{SUCCESS}/{{ending}}", "Report the start or end of a run",
+    places={**PLACES, "ending": Ending}, **HEARD,
 )  # fmt: skip
 async def hear_ending(call: Call[None, HearQuery]) -> None:
-    """As `backup.sh; curl -fsS .../$?` tells it."""
-    await _hear(call, _signal(call.path("ending")))
+    """For example, `backup.sh; curl -fsS .../$?` reports the exit code."""
+    await _record_ping(call, _signal(call.path("ending")))
 
 
 @routes.add(
-    "POST", f"{SUCCESS}/{{ending}}", "It begins, or has ended, and says something",
+    "POST", f"{SUCCESS}/{{ending}}", "Report the start or end of a run, with a message",
     places={**PLACES, "ending": Ending}, decodes=False, **HEARD,
 )  # fmt: skip
 async def hear_ending_text(call: Call[None, Query]) -> None:
-    """The end of the body is kept, as text."""
-    await _hear(call, _signal(call.path("ending")))
+    """The end of the body is stored as the check-in's message."""
+    await _record_ping(call, _signal(call.path("ending")))
 
 
 def _signal(ending: str) -> Signal:
@@ -160,26 +166,27 @@ def _signal(ending: str) -> Signal:
     return "success" if ending.isdecimal() and not int(ending) else "failure"
 
 
-async def _hear(call: Call[None, Any], signal: Signal) -> None:
-    """Who knows the address has its name and its secret, whatever tenant it belongs to."""
+async def _record_ping(call: Call[None, Any], signal: Signal) -> None:
+    """Records a ping. The name and the secret in the URL authorise it, for any tenant."""
     row = checkins(call.services.raft.state).find(call.path("name"))
-    said = call.path("secret").encode(errors="replace")
+    given = call.path("secret").encode(errors="replace")
     secret = "" if row is None else call.services.data_keys.opened_text(row.secret)
-    if row is None or secret == GONE.decode() or not hmac.compare_digest(secret.encode(), said):
+    if row is None or secret == GONE.decode() or not hmac.compare_digest(secret.encode(), given):
         raise ProblemError("unknown_checkin", "no check-in has this address")
     now_ms, text = call.services.planner.now_ms, call.raw.decode(errors="replace").strip()
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
     if is_repeated and 0 <= now_ms - row.heard_ms < REPEATED_MS:
-        return  # as from a loop without an end, which would fill the log
+        return  # Drop rapid repeats, which would fill the log.
     due_ms = _due_ms(call, row, signal, now_ms)
     text = text[-MESSAGE_CHARACTERS_MAX:]
     await propose(call.services, HearCheckin(row.name, signal, due_ms, text))
 
 
 def _due_ms(call: Call[Any, Any], row: Checkin, signal: Signal, now_ms: int) -> int:
-    """When it is expected next. Clocks differ, so what comes a little early was expected then."""
+    """Returns when the next ping is due. A slightly early ping counts for the upcoming run, because
+    clocks differ."""
     if row.began_ms and signal == "start":
-        return row.due_ms  # by then the run before should have ended
+        return row.due_ms  # The previous run should have ended by then.
     next_ms = _next_ms(call, row.plan, row.name, now_ms)
     if row.plan.triggers[0].every_ms:
         return next_ms

@@ -1,9 +1,9 @@
-"""Types to the schemas of the OpenAPI document.
+"""Generates the component schemas of the OpenAPI document from msgspec types.
 
-msgspec writes JSON Schema 2020-12, which is what OpenAPI 3.1 takes as it is; answers need more. A
-client reads those of older and newer servers, so their types give almost every field a default;
-this server writes every field, and the document says so. Components keep their names, whatever
-programs call the class. Requests have rules between their fields besides.
+msgspec writes JSON Schema 2020-12, which OpenAPI 3.1 accepts. This module adjusts it. Response
+types give most fields a default so that clients can read older servers, but this server writes
+every field, so they are marked as required. Components keep stable names when their classes are
+renamed. Request schemas get the rules that relate their fields.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quorate.wire.rules import Rules
 
 REF = "#/components/schemas/{name}"
 _REFERRED = re.compile(r'(?<="\$ref":"#/components/schemas/)[^"]+')
-# What the choices and the component of a field say already.
+# Matches a `type` that is redundant next to `enum` or `$ref`.
 _TYPED = re.compile(r'("enum":\[[^\]]*\]|"\$ref":"[^"]*"),"type":"\w+"')
 _GENERIC = re.compile(r"(\w+)\[(\w+)\]")
 _NOT_IN_KEY = re.compile(r"[^a-zA-Z0-9._-]")
@@ -28,7 +28,7 @@ _LISTS = {Page.__name__: "sPage", Items.__name__: "sAnswer"}
 
 
 def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Of each type, and the components that they refer to."""
+    """Returns the schema of each type, and the components that those schemas refer to."""
     asked = [*types, *_below(ReadAsDict)]
     schemas, components = msgspec.json.schema_components(asked, ref_template=REF)
     structs = _structs(asked)
@@ -49,7 +49,7 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
 
 
 def _structs(types: Iterable[Any]) -> set[type]:
-    """Those of the types that are structs, and all inside of them."""
+    """Returns every struct class among these types or nested in them."""
     found: set[type] = set()
     left: list[Any] = list(msgspec.inspect.multi_type_info(types))
     while left:
@@ -103,7 +103,7 @@ def _require_distinct(names: dict[str, str]) -> None:
 
 
 def _complete(schema: dict[str, Any], struct: Any) -> str:
-    """Says what is true of an answer. Returns the component's name."""
+    """Sets the title and required fields of a response schema. Returns the component's name."""
     kind = get_origin(struct) or struct
     if kind is None or not issubclass(kind, Answer):
         return str(schema["title"])
@@ -111,7 +111,7 @@ def _complete(schema: dict[str, Any], struct: Any) -> str:
         schema["title"] = _name(kind)
     else:
         schema["title"] = _SHOWN.sub("", _name(get_args(struct)[0])) + _LISTS[kind.__name__]
-        del schema["description"]  # of lists in general
+        del schema["description"]  # It describes the generic list type.
     if not kind.__struct_config__.omit_defaults:
         _require_all(schema)
     elif always := [name for name, each in schema["properties"].items() if "default" not in each]:
@@ -125,7 +125,7 @@ def _name(kind: type[Answer]) -> str:
 
 
 def _require_all(schema: dict[str, Any]) -> None:
-    """But for fields that are UNSET, which have no default in a schema."""
+    """Marks all fields as required, except those that may be UNSET, which have no default."""
     required = schema["required"]
     for name, field in schema["properties"].items():
         if "default" in field:

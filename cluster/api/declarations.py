@@ -139,7 +139,8 @@ def _checked(
     options: TaskOptions,
     refused: list[wire.NotDeclared],
 ) -> TaskOptions:
-    """The options as they are stored. Raises ProblemError if no job could have them."""
+    """Validates a task's options and returns them as they are stored. Raises ProblemError if no job
+    could have them."""
     check_label(task, "/tasks")
     if options == NO_OPTIONS:
         return options
@@ -147,7 +148,7 @@ def _checked(
         if options.queue is not None:
             check_label(options.queue, "/queue")
             if not WHO.get().sees(own(options.queue)):
-                options = replace(options, queue=None)  # the other options hold in its own queues
+                options = replace(options, queue=None)  # The other options still apply.
         if options.on_success or options.on_failure:
             _require_readable(_encode(options))
         for name in FOLLOW_UPS if _is_confined() else ():
@@ -174,7 +175,8 @@ def _checked(
 
 
 def _require_readable(text: bytes) -> None:
-    """The payloads of follow-up jobs are stored unparsed, but every list of tasks parses them."""
+    """Raises ProblemError if the options cannot be parsed again. The payloads of follow-up jobs are
+    stored unparsed, but every list of tasks parses them."""
     if len(text) > DEFINITION_BYTES_MAX:
         return  # it will not be stored
     if is_too_deep(text):
@@ -218,7 +220,7 @@ def _variant(
 
 
 def _without_prefix(job: Any, prefix: str) -> Any:
-    """A worker without a tenant may write the names of a tenant's queues and locks in full."""
+    """Removes the tenant's prefix from names, which a worker without a tenant may write in full."""
     changes = {
         name: _without_prefix(each, prefix) for name in FOLLOW_UPS if (each := getattr(job, name))
     }
@@ -281,7 +283,7 @@ def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
 
 
 def declared_views(services: Services, tenant: str, task: str) -> list[wire.DeclaredOptions]:
-    """What is declared for a task, newest first."""
+    """Returns the declared options of a task in their API form, newest first."""
     return [
         wire.DeclaredOptions(
             queues=sorted(variant.queues),

@@ -1,7 +1,7 @@
-"""/docs and /openapi.json: the API's own description, with everything it needs on board.
+"""/docs and /openapi.json: serves the OpenAPI document and Swagger UI.
 
-Swagger UI is vendored (see static/SOURCE) and stored compressed; nothing is loaded from elsewhere,
-no script stands inside a page, and the policy of the page says so to the browser.
+Swagger UI is vendored (see static/SOURCE) and stored compressed. The page loads nothing from other
+hosts and has no inline scripts, and its Content-Security-Policy enforces both.
 """
 
 from __future__ import annotations
@@ -102,11 +102,18 @@ async def get_docs(call: Call[None, Query]) -> web.Response:
     return web.Response(body=PAGE, headers=headers)
 
 
-@routes.add("GET", "/docs/{file}", "Parts of the page", need=OPEN, gives="text/*", local=True)
+@routes.add(
+    "GET",
+    "/docs/{file}",
+    "Get a script or stylesheet of the /docs page",
+    need=OPEN,
+    gives="text/*",
+    local=True,
+)
 async def get_docs_file(call: Call[None, Query]) -> web.Response:
     name = call.path("file")
     if name not in FILES:
-        raise ProblemError("not_found", "the page has no such part")
+        raise ProblemError("not_found", "the /docs page has no file with this name")
     body = packed(STATIC / name).body
     headers = {
         "Content-Type": FILES[name],

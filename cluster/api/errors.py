@@ -1,7 +1,7 @@
-"""Every way a request can be refused: one table of codes, one table from the machine's refusals.
+"""The API's errors: the table of error codes, and the mapping from state machine rejections.
 
-Whatever goes wrong leaves the node as one RFC 9457 problem document with a stable `code`. Handlers
-raise `ProblemError`; nobody else chooses a status.
+Every error is sent as an RFC 9457 problem document with a stable `code`. Handlers raise
+`ProblemError`, and only the table here chooses the HTTP status.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TYPE_PREFIX = "urn:quorate:problem:"
 
 
 class PointedError(Struct, frozen=True):
-    """One offending place in the request body."""
+    """One invalid value in the request body, identified by a JSON pointer."""
 
     pointer: str
     detail: str
@@ -53,7 +53,8 @@ class Problem(Struct, kw_only=True):
 
 
 class Kind(NamedTuple):
-    """A row of the table; `retry_after_s` 0 means that repeating does not help by itself."""
+    """The HTTP status and title of an error code. With `retry_after_s` 0, no Retry-After is
+    sent."""
 
     status: int
     title: str
@@ -65,7 +66,7 @@ KINDS: dict[str, Kind] = {
     "bad_request": Kind(400, "The request cannot be understood"),
     "validation": Kind(422, "The request is not valid"),
     "idempotency_mismatch": Kind(422, "The idempotency key was used for another request"),
-    "unauthorized": Kind(401, "Who are you?"),
+    "unauthorized": Kind(401, "A valid API key is required"),
     "forbidden": Kind(403, "This key may not do that"),
     "cross_origin": Kind(403, "Pages of other origins may not call this API"),
     "https_required": Kind(403, "Secrets travel over https only"),
@@ -73,7 +74,7 @@ KINDS: dict[str, Kind] = {
     "unknown_lock": Kind(404, "Nobody has this lock"),
     "locked": Kind(409, "Somebody else has the lock", 1),
     "lock_lost": Kind(409, "The lock is not yours"),
-    "lock_circle": Kind(409, "All would wait for each other"),
+    "lock_circle": Kind(409, "Waiting would cause a deadlock"),
     "too_many_waiting": Kind(409, "Jobs that wait for others hold all slots"),
     "unknown_workflow": Kind(404, "No such workflow"),
     "unknown_backfill": Kind(404, "No such backfill"),
@@ -81,7 +82,7 @@ KINDS: dict[str, Kind] = {
     "unknown_pool": Kind(404, "No such pool of workers"),
     "ambiguous_pool": Kind(409, "Several pools of workers have this name"),
     "unknown_member": Kind(404, "No such member"),
-    "unknown_sign_on": Kind(404, "Nobody signs on there"),
+    "unknown_sign_on": Kind(404, "No such sign-on provider"),
     "unknown_alert": Kind(404, "No such alert"),
     "unknown_channel": Kind(404, "No such channel"),
     "unknown_rule": Kind(404, "No such rule"),
@@ -92,65 +93,65 @@ KINDS: dict[str, Kind] = {
     "stale_attempt": Kind(409, "The attempt is no longer the current one"),
     "not_cancellable": Kind(409, "The job has ended already"),
     "not_retryable": Kind(409, "The job has not failed"),
-    "conflict": Kind(409, "It exists already"),
+    "conflict": Kind(409, "The request conflicts with the current state"),
     "already_applied": Kind(409, "A request with this idempotency key has been processed"),
-    "in_use": Kind(409, "Something still needs it"),
+    "in_use": Kind(409, "The resource is still in use"),
     "ended": Kind(409, "The schedule has ended"),
     "answered": Kind(409, "Somebody has answered already"),
-    "question_over": Kind(409, "Nobody waits for an answer"),
+    "question_over": Kind(409, "The question is closed"),
     "unknown_message": Kind(404, "No such message"),
     "job_ended": Kind(409, "The job has ended and takes no messages"),
     "mailbox_closed": Kind(409, "The function takes no more messages"),
     "mailbox_full": Kind(409, "There is no room for the message"),
     "already_member": Kind(409, "The node is a member already"),
     "change_pending": Kind(409, "Another change of members is under way", 1),
-    "membership_refused": Kind(409, "The members stay as they are"),
+    "membership_refused": Kind(409, "The membership change was refused"),
     "history_at_risk": Kind(409, "Finished jobs would be lost with this member"),
     "feature_level": Kind(409, "Not all nodes of the cluster can do that yet"),
-    "upgrade_refused": Kind(409, "The feature level stays as it is"),
-    "transfer_failed": Kind(409, "Leadership stayed where it was"),
-    "history_lacking": Kind(409, "The history of this node lacks it, too"),
-    "log_gone": Kind(409, "The log of this node begins later"),
-    "version_mismatch": Kind(412, "It changed meanwhile"),
-    "payload_too_large": Kind(413, "Too large"),
+    "upgrade_refused": Kind(409, "The feature level was not raised"),
+    "transfer_failed": Kind(409, "The leadership transfer failed"),
+    "history_lacking": Kind(409, "This node's history lacks the requested entries too"),
+    "log_gone": Kind(409, "This node no longer has the requested log entries"),
+    "version_mismatch": Kind(412, "The resource has changed since it was read"),
+    "payload_too_large": Kind(413, "The request is too large"),
     "unsupported_encoding": Kind(415, "The body must come uncompressed"),
-    "upgrade_required": Kind(426, "This address speaks WebSocket"),
+    "upgrade_required": Kind(426, "This address requires a WebSocket"),
     "queue_full": Kind(429, "The queue is full", 1),
     "too_busy": Kind(429, "The cluster has too much to do", 5),
-    "quota_exceeded": Kind(429, "The tenant has all that it may have", 5),
-    "internal": Kind(500, "This is a bug"),
+    "quota_exceeded": Kind(429, "The tenant has reached its quota", 5),
+    "internal": Kind(500, "Internal error"),
     "import_unavailable": Kind(501, "The leader cannot import holidays"),
     "encryption_unavailable": Kind(501, "The leader cannot encrypt"),
-    "issuer_unavailable": Kind(502, "The issuer of tokens cannot be asked", 5),
+    "issuer_unavailable": Kind(502, "The token issuer cannot be reached", 5),
     "no_quorum": Kind(503, "The cluster has no leader at the moment", 1),
-    "not_leader": Kind(503, "Another node leads"),
+    "not_leader": Kind(503, "This node is not the leader"),
     "handed_over": Kind(503, "Leadership was handed over, nothing else was done", 1),
     "not_ready": Kind(503, "This node is not ready", 1),
     "history_unavailable": Kind(503, "Finished jobs cannot be read at the moment", 1),
-    "overloaded": Kind(503, "Too much is waiting", 1),
+    "overloaded": Kind(503, "The node is overloaded", 1),
     "memory_full": Kind(503, "The leader is short of memory", 5),
     "connections_full": Kind(503, "This node has too many connections", 1),
-    "backup_failed": Kind(503, "There is no backup now"),
+    "backup_failed": Kind(503, "The backup could not be made"),
     "disk_full": Kind(503, "The disks of the cluster are full", 5),
     # Not 503, which promises that nothing was applied: proxies repeat such requests by themselves.
     "outcome_unknown": Kind(504, "The request may or may not have been applied", 1),
 }
 
-# What a refusal means wherever it comes from. What it says of one kind of thing stands with that.
+# The default error for each rejection. A resource type may override it in its `refusals`.
 REJECTED: dict[Rejected, tuple[str, str]] = {
-    **{rejected: said for noun in NOUNS for rejected, said in noun.refusals.items()},
+    **{rejected: wording for noun in NOUNS for rejected, wording in noun.refusals.items()},
     Rejected.STALE_EPOCH: ("no_quorum", "leadership changed; nothing was applied"),
-    Rejected.INTERNAL: ("internal", "the command was refused by a bug; nothing was applied"),
+    Rejected.INTERNAL: ("internal", "an internal error rejected the command; nothing was applied"),
     Rejected.UNDECODABLE: ("internal", "the cluster could not read the command"),
     Rejected.CONFLICT: ("conflict", "the key or id is taken"),
     Rejected.KEY_MISMATCH: (
         "idempotency_mismatch",
-        "this Idempotency-Key came with another request before: take a new one, or repeat the same "
-        "bytes, with the fields in the same order",
+        "this Idempotency-Key was already used for a different request: use a new key, "
+        "or repeat the same bytes, with the fields in the same order",
     ),
     Rejected.STALE_VERSION: ("version_mismatch", "it was changed since you read it: read it again"),
     Rejected.TENANT_DELETED: ("conflict", "its tenant has been deleted since"),
-    Rejected.FULL: ("conflict", "too many of these exist or wait already"),
+    Rejected.FULL: ("conflict", "too many resources of this kind exist or are waiting already"),
     Rejected.UNKNOWN: ("not_found", "nothing has this name"),
 }
 _REFUSALS: dict[type, Mapping[Rejected, tuple[str, str]]] = {
@@ -166,7 +167,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class ProblemError(Exception):
-    """A refusal on its way to the client."""
+    """An error that is sent to the client as a problem document."""
 
     def __init__(
         self,
@@ -181,10 +182,10 @@ class ProblemError(Exception):
         headers: Mapping[str, str] | None = None,
         others: Sequence[PointedError] = (),
     ) -> None:
-        """`others` are wrong for the same reason, beside what stands at `pointer`."""
+        """`others` lists further values that are invalid for the same reason as `pointer`."""
         super().__init__(detail)
         self.code = code
-        # It may cite a header, and that takes any byte.
+        # The detail may quote a header, which can contain any byte.
         self.detail = detail.encode(errors="backslashreplace").decode()
         self.pointer = pointer
         self.leader = leader
@@ -195,7 +196,7 @@ class ProblemError(Exception):
         self.retry_after_s = KINDS[code].retry_after_s if retry_after_s is None else retry_after_s
 
     def under(self, prefix: str) -> ProblemError:
-        """The same refusal of something that stands at `prefix` in a larger body."""
+        """Returns a copy of the error with `prefix` prepended to its JSON pointer."""
         pointer = None if self.pointer is None else prefix + self.pointer
         return ProblemError(self.code, self.detail, pointer=pointer)
 
@@ -227,14 +228,14 @@ class ProblemError(Exception):
 
 
 def refusal(rejected: Rejected, pointer: str | None = None, about: object = None) -> ProblemError:
-    """The problem that a refusal of the machine is, perhaps in the words of the noun to which
-    `about` belongs, a command or a table."""
+    """Converts a state machine rejection to a ProblemError. If `about` is a command or a table, the
+    wording of its resource type is used."""
     code, detail = _REFUSALS.get(type(about), REJECTED).get(rejected) or REJECTED[rejected]
     return ProblemError(code, detail, pointer=pointer)
 
 
 def problem_of(error: BaseException) -> ProblemError | None:
-    """The problem that an exception of the layers below is; None for a bug."""
+    """Converts an exception from a lower layer to a ProblemError. Returns None if unexpected."""
     if isinstance(error, ScratchError):  # The node has logged it, and stops.
         return ProblemError("not_ready", "This node cannot read its disk. Ask another node.")
     if isinstance(error, ProblemError):
@@ -271,7 +272,8 @@ def _of_http(error: web.HTTPException) -> ProblemError:
 
 
 def require_level(level: int, needed: int, what: str) -> None:
-    """Raises ProblemError while the cluster may have members that do not know it."""
+    """Raises ProblemError if the cluster's feature level is below `needed`. `what` starts the
+    message, as in "mailboxes need"."""
     if level < needed:
         raise ProblemError(
             "feature_level", f"{what} feature level {needed}: run `quorate cluster upgrade`"
@@ -279,22 +281,24 @@ def require_level(level: int, needed: int, what: str) -> None:
 
 
 def require_fit(text: str, pattern: str, rule: str, pointer: str) -> None:
-    """What a type says with `pattern`, for fields that a body may hold thousands of times over, as
-    the decoder would look at each. Raises ProblemError."""
+    """Raises ProblemError unless `text` matches `pattern`. It replaces a pattern in the type for
+    fields that a body may repeat thousands of times, where the decoder would check each one."""
     if not re.match(pattern, text):
         raise ProblemError("validation", f"this does not fit its rule: {rule}", pointer=pointer)
 
 
 def require_rules(request: Any, place: str = "") -> None:
-    """Raises ProblemError for the first rule that a request, or a part of one at `place`, does not
-    keep."""
+    """Raises ProblemError for the first validation rule that `request` breaks. `place` is its JSON
+    pointer if it is part of a larger body."""
     if broken := request.RULES.broken(request):
         raise ProblemError("validation", broken[1], pointer=place + broken[0])
 
 
 def method_not_allowed(methods: Iterable[str]) -> ProblemError:
     allowed = ", ".join(sorted(methods))
-    return ProblemError("method_not_allowed", f"allowed here: {allowed}", allow=allowed)
+    return ProblemError(
+        "method_not_allowed", f"this method is not allowed; allowed here: {allowed}", allow=allowed
+    )
 
 
 def no_leader() -> ProblemError:
@@ -304,6 +308,7 @@ def no_leader() -> ProblemError:
 def outcome_unknown() -> ProblemError:
     return ProblemError(
         "outcome_unknown",
-        "the answer got lost: a submission or a new schedule can be repeated with the same "
-        "Idempotency-Key; for anything else look first whether it happened",
+        "the answer got lost, so the request may have been applied: a submission or a "
+        "new schedule can be repeated with the same Idempotency-Key; for anything else, "
+        "check first whether it took effect",
     )

@@ -1,6 +1,7 @@
-"""/v1/forecast: what becomes of what waits, as the asked node sees it.
+"""/v1/forecast: predicts when queues drain and whether schedules and workflows finish in time.
 
-Made of everybody's jobs, as they share the workers; told are those that who asks may see.
+The forecast covers all tenants' jobs, because they share the workers. The response shows only what
+the caller may see.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from quorate.wire.base import Time
 
 routes = Routes("stats")
 
-LOOK_S = 0.5  # whether the client is still there
+LOOK_S = 0.5  # how often to check that the client is still connected
 LEFT_OUT = ("queue", "task", "schedule")
 RETRY_S = 5
 HOUR_MS = 3_600_000
@@ -41,8 +42,9 @@ LeftOutText = Annotated[str, Meta(extra_json_schema={"pattern": f"^({'|'.join(LE
 
 
 class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
-    """`workers`: so many instead of those that are there; `pool`: the same for one pool, as
-    `gpu=3`. `without`: as if a queue, task or schedule had no jobs, as `queue:mail`."""
+    """What-if options. `workers` assumes this many workers instead of the current ones. `pool` does
+    so for one pool, as in `gpu=3`. `without` leaves out the jobs of a queue, task or schedule, as
+    in `queue:mail`."""
 
     hours: Annotated[float, Meta(ge=wire.HOURS_MIN, le=wire.HOURS_MAX)] = 12.0
     workers: Annotated[int, Meta(ge=0, le=wire.WORKERS_MAX)] | None = None
@@ -54,19 +56,19 @@ class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "GET",
     "/v1/forecast",
-    "Say when queues are empty, and whether schedules and workflows end in time",
+    "Forecast when queues drain, and whether schedules and workflows finish in time",
     need=READ_QUEUE,
     past=True,
     problems=("unknown_name", "unknown_pool", "overloaded", "history_unavailable"),
 )
 async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
-    """Expects new jobs and workers as in the last two days, and run times and failures as they
-    were. Answers are up to half a minute old."""
-    told = await _told(call, _question(call.query))
+    """The forecast assumes the job arrivals and workers of the last two days, and past run times
+    and failure rates. A response may be up to 30 seconds old."""
+    told = await _compute(call, _question(call.query))
     return _answer(told, call.query.limit)
 
 
-async def _told(call: Call[None, ForecastQuery], question: Question) -> Told:
+async def _compute(call: Call[None, ForecastQuery], question: Question) -> Told:
     services = call.services
     if services.vitals.memory.is_warned:
         raise ProblemError("overloaded", services.vitals.memory.sentence(), retry_after_s=RETRY_S)
@@ -75,7 +77,9 @@ async def _told(call: Call[None, ForecastQuery], question: Question) -> Told:
     try:
         while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
             if call.is_gone():
-                raise ProblemError("overloaded", "nobody waits for this forecast any more")
+                raise ProblemError(
+                    "overloaded", "the forecast was cancelled because the client disconnected"
+                )
         return await task
     except UnknownPoolError as error:
         raise ProblemError("unknown_pool", str(error)) from None
@@ -110,7 +114,9 @@ def _left_out(text: str) -> tuple[str, str]:
     kind, _, name = text.partition(":")
     if kind not in LEFT_OUT or not name:
         kinds = ", ".join(LEFT_OUT)
-        raise ProblemError("validation", f"what to leave out is one of {kinds}: queue:mail")
+        raise ProblemError(
+            "validation", f"`without` must start with one of {kinds}, as in queue:mail"
+        )
     if kind == "task":
         tenant = WHO.get().tenant
         return kind, named(tenant, name) if tenant else name
@@ -134,7 +140,8 @@ def _answer(told: Told, limit: int) -> wire.ForecastAnswer:
 
 
 def _queue(told: QueueTold) -> wire.QueueForecast:
-    """When it would be empty if no more jobs came is worth knowing, with that doubt beside it."""
+    """Converts a queue's forecast to its API form. If only future arrivals are unknown, the drain
+    time is still shown, with that caveat."""
     unsure, is_known = [*told.unknown], told.unknown in ([], [COMING])
     if told.unlike is not None:
         came, usual = told.unlike
@@ -171,17 +178,22 @@ def _time(at_ms: float | None) -> Time | None:
 
 
 def _assumed(told: Told) -> list[str]:
-    found = ["jobs run, fail and are tried again as they did lately"]
+    found = ["run times, failures and retries stay as they were recently"]
     if told.workers_change:
         found.append("workers come and go as in the last two days")
     else:
-        found.append("as many workers stay as are there, or as were asked for")
+        found.append("the number of workers stays as it is now, or as requested")
     if told.knows_day:
         found.append("in each hour as many new jobs come as in the same hour of the last two days")
     else:
-        found.append("no new jobs come but those of schedules: less than a day is known")
+        found.append(
+            "no new jobs come except from schedules, because there is less than a day of history"
+        )
     if any(each.what == "schedule" for each in told.runs):
-        found.append("a run waits only for what it calls, or submits with its id first in the key")
+        found.append(
+            "a scheduled run waits only for the jobs that it calls, or whose unique key "
+            "starts with its id"
+        )
     if told.is_cut:
         found.append("there are too many schedules and workflows: some were left out")
     return found

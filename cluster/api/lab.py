@@ -1,7 +1,8 @@
-"""The lab's unversioned routes: a thin translation of /v1. Every job runs as task `simulate`.
+"""The unversioned routes for the lab exercises: a thin translation to /v1.
 
-Adds no behaviour of its own; whatever is submitted here is an ordinary job or schedule. With a
-`name`, `job_type` says when the job runs; without one it may be any text, and is its name then.
+Every submission becomes an ordinary job or schedule of the task `simulate`. With a `name`,
+`job_type` says when the job runs. Without one, `job_type` may be any text and serves as the
+name.
 """
 
 from __future__ import annotations
@@ -62,16 +63,16 @@ NO_TYPE = "this field is required: immediate, delayed or recurring"
 
 
 def _misfit(request: Any) -> Broken | None:
-    """When the job runs must be said once, and not against its type."""
+    """Returns the error if `job_type` contradicts the timing fields or lacks one, or else None."""
     job_type, has_name = request.job_type, request.name is not UNSET
     is_delayed = request.delay_seconds is not None
     is_recurring = request.cron_expression is not None
     if job_type is UNSET:
         return None
     if job_type == "delayed" and not is_delayed and not is_recurring:
-        return "/delay_seconds", "a delayed job needs this"
+        return "/delay_seconds", "a delayed job needs this field"
     if job_type == "recurring" and not is_recurring:
-        return "/cron_expression", "a recurring job needs this"
+        return "/cron_expression", "a recurring job needs this field"
     if not has_name:
         return None
     if job_type not in TYPES:
@@ -84,7 +85,7 @@ def _misfit(request: Any) -> Broken | None:
 
 
 def _of_type(name: str, **times: Schema) -> Schema:
-    """With the times that go with it."""
+    """Returns the JSON schema of one job type with its timing fields."""
     fields = dict.fromkeys(("delay_seconds", "cron_expression"), LEFT_OUT) | times
     fields["job_type"] = {"const": name}
     return with_fields(fields, *times, "job_type")
@@ -96,7 +97,7 @@ FITS_TYPE: Schema = {
         _of_type("immediate"),
         _of_type("delayed", delay_seconds=GIVEN),
         _of_type("recurring", cron_expression=GIVEN),
-        # Without a name the type is one, and may be any text.
+        # Without a name, `job_type` serves as the name and may be any text.
         unless({"name": ABSENT, "job_type": {"not": {"enum": ["delayed", "recurring"]}}}),
     ]
 }
@@ -127,7 +128,7 @@ class LabJobRequest(Struct, forbid_unknown_fields=True):
 
 
 class LabPayload(Struct):
-    """What `simulate` is given, and what is shown again."""
+    """The payload of a `simulate` job, from which the lab's fields are read back."""
 
     job_type: str = ""
     execution_time_ms: Any = None
@@ -171,7 +172,8 @@ _decode_payload = msgspec.json.Decoder(LabPayload).decode
 
 
 def _parts(payload: bytes, task: str) -> LabPayload:
-    """What was simulated; other jobs show their own name as type, and all that they are given."""
+    """Reads the lab's fields from a payload. A job of another task shows its task name as its type,
+    and its whole payload."""
     try:
         parts = _decode_payload(payload)
     except (msgspec.DecodeError, RecursionError):
@@ -292,7 +294,7 @@ async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
     except NotHereError:
         raise DoneError(headers["Location"], 201, headers) from None
     if not result.replayed:
-        # A free worker may have it by now, but the exercises begin with a job that waits.
+        # The job may have started already, but the exercises expect a pending job.
         shown.status, shown.attempt, shown.worker_id = "pending", 0, None
         shown.started_at = shown.finished_at = shown.error_message = None
     return respond(shown, 201, headers)

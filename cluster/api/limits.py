@@ -1,6 +1,8 @@
-"""What requests say of limits: how many jobs run at a time, and how fast they start.
+"""Parses concurrency and rate limits for queues, tasks and keys, and serves /v1/limits.
 
-/v1/limits are those of keys: for each value of a key, or for one value in place of that."""
+/v1/limits manages the limits on job keys. A limit on a key applies to each of its values
+separately, and a limit on one value overrides it.
+"""
 
 from __future__ import annotations
 
@@ -51,21 +53,24 @@ routes = Routes("limits", {"key": Label, "value": Label})
 
 
 def _count_and_period(text: str) -> tuple[int, int]:
-    """Raises ProblemError."""
+    """Parses a rate such as `10/s` into a count and a period in ms. Raises ProblemError."""
     found = _RATE.fullmatch(text)
     if found is None:
-        raise refuse("/rate", f"{text!r} is no rate: write {RATE_TEXT}")
+        raise refuse("/rate", f"{text!r} is not a valid rate: write {RATE_TEXT}")
     count, units, unit = found.groups()
     period_ms = int(units or 1) * UNITS_MS[unit]
     if not int(count) or not period_ms:
-        raise refuse("/rate", "this would start nothing, ever: pause it instead")
+        raise refuse("/rate", "a rate of 0 would never start a job: pause it instead")
     if int(count) > COUNT_MAX or period_ms > PERIOD_MS_MAX:
-        raise refuse("/rate", f"at most {COUNT_MAX} in at most 30 days are counted")
+        raise refuse(
+            "/rate",
+            f"a rate may have a count of at most {COUNT_MAX} and a period of at most 30 days",
+        )
     return int(count), period_ms
 
 
 def _rate(change: LimitChange, old: Rate) -> Rate | None:
-    """None: it stays. Raises ProblemError."""
+    """Returns the new rate, or None if the request leaves it unchanged. Raises ProblemError."""
     if change.rate is UNSET and change.burst is UNSET:
         return None
     if change.rate is None:
@@ -80,11 +85,15 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
     try:
         return rate_of(count, period_ms, burst)
     except ValueError:
-        raise refuse("/burst", "at this rate such a burst takes more than a year") from None
+        raise refuse(
+            "/burst",
+            "at this rate the burst would take more than a year to refill: use a smaller burst",
+        ) from None
 
 
 class More(TypedDict, total=False):
-    """What only some things have; 0 takes it away, what is left out stays as it is."""
+    """Limit settings that only some subjects have. 0 clears one, and an omitted one is
+    unchanged."""
 
     weight: int
     fair_by: str
@@ -98,13 +107,13 @@ class More(TypedDict, total=False):
 def limit_command(
     services: Services, subject: Subject, change: LimitChange, **more: Unpack[More]
 ) -> SetLimit | None:
-    """None: it says nothing. Raises ProblemError."""
+    """Builds the `SetLimit` command, or returns None if nothing is set. Raises ProblemError."""
     old = views.limit(services.raft.state, subject)
     rate, concurrency = _rate(change, old.rate), change.concurrency
     if concurrency == 0:
         raise refuse("/concurrency", "with 0 nothing would ever run: pause it instead")
     if more.get("probe_ms") and not more.get("breaker", old.breaker):
-        raise refuse("/probe_seconds", "a pause between tries belongs to a breaker: give both")
+        raise refuse("/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too")
     if rate is None and concurrency is UNSET and not more:
         return None
     require_level(services.raft.feature_level, SHARING, "limits need")
@@ -115,7 +124,7 @@ def limit_command(
 async def set_limit(
     services: Services, subject: Subject, change: LimitChange, **more: Unpack[More]
 ) -> Limit:
-    """What holds from now on. Raises ProblemError."""
+    """Applies a change to a limit and returns the resulting limit. Raises ProblemError."""
     command = limit_command(services, subject, change, **more)
     if command is not None:
         await propose(services, command)
@@ -137,7 +146,7 @@ def limit_answer(services: Services, limit: Limit) -> LimitView:
 def breaker_texts(
     services: Services, limit: Limit
 ) -> tuple[int | None, float | None, datetime | None]:
-    """After how many failures, how long the pauses are, and since when it is open."""
+    """Returns a circuit breaker's failure threshold, probe interval in seconds and opening time."""
     found = views.breaker(services.raft.state, limit.subject)
     pause_ms = (limit.probe_ms or PROBE_MS) if limit.breaker else 0
     opened_ms = found.opened_ms if found is not None else 0
@@ -145,7 +154,7 @@ def breaker_texts(
 
 
 def subject_of(call: Call[Any, Any]) -> Subject:
-    """Raises ProblemError."""
+    """Returns the key and value in the URL as a `Subject`. Raises ProblemError if invalid."""
     match = call.request.match_info
     key, value = match["key"], match.get("value", "")
     for text in (key, value):
@@ -173,14 +182,14 @@ def _shown(call: Call[None, Query]) -> LimitView:
 
 
 async def _put(call: Call[LimitRequest, Query]) -> LimitView:
-    said, subject = call.body, subject_of(call)
-    change = LimitChange(said.concurrency, said.rate, said.burst)
-    more = More(weight=said.weight or 0, breaker=said.breaker or 0)
-    more["probe_ms"] = int((said.probe_seconds or 0) * 1000)
+    body, subject = call.body, subject_of(call)
+    change = LimitChange(body.concurrency, body.rate, body.burst)
+    more = More(weight=body.weight or 0, breaker=body.breaker or 0)
+    more["probe_ms"] = int((body.probe_seconds or 0) * 1000)
     return limit_answer(call.services, await set_limit(call.services, subject, change, **more))
 
 
-async def _hold(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView:
+async def _set_paused(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView:
     services, subject = call.services, subject_of(call)
     require_level(services.raft.feature_level, SHARING, "pausing keys needs")
     await propose(services, SetLimit(*subject, paused=paused, note=note))
@@ -190,23 +199,23 @@ async def _hold(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView
 @routes.add(
     "POST",
     "/v1/limits/{key}/{value}/pause",
-    "Start no more jobs with this key; what runs goes on",
+    "Pause the jobs with this key value; running jobs continue",
     need=OPERATE,
     problems=("feature_level",),
 )
 async def pause_key(call: Call[KeyPauseRequest, Query]) -> LimitView:
-    return await _hold(call, True, call.body.note)
+    return await _set_paused(call, True, call.body.note)
 
 
 @routes.add(
     "POST",
     "/v1/limits/{key}/{value}/resume",
-    "Start jobs with this key again",
+    "Resume the jobs with this key value",
     need=OPERATE,
     problems=("feature_level",),
 )
 async def resume_key(call: Call[Empty, Query]) -> LimitView:
-    return await _hold(call, False)
+    return await _set_paused(call, False)
 
 
 @routes.add(
@@ -234,12 +243,12 @@ async def put_limit(call: Call[LimitRequest, Query]) -> LimitView:
 @routes.add(
     "DELETE",
     "/v1/limits/{key}",
-    "Take the limit of each value of a key away",
+    "Remove the limit that applies to each value of a key",
     need=OPERATE,
     problems=("validation", "feature_level"),
 )
 async def delete_limit(call: Call[None, Query]) -> None:
-    await _take_away(call)
+    await _remove_limit(call)
 
 
 @routes.add(
@@ -267,14 +276,14 @@ async def put_value_limit(call: Call[LimitRequest, Query]) -> LimitView:
 @routes.add(
     "DELETE",
     "/v1/limits/{key}/{value}",
-    "Take the limit of one value of a key away",
+    "Remove the limit of one value of a key",
     need=OPERATE,
     problems=("validation", "feature_level"),
 )
 async def delete_value_limit(call: Call[None, Query]) -> None:
-    await _take_away(call)
+    await _remove_limit(call)
 
 
-async def _take_away(call: Call[None, Query]) -> None:
+async def _remove_limit(call: Call[None, Query]) -> None:
     none = More(weight=0, breaker=0, probe_ms=0)
     await set_limit(call.services, subject_of(call), LimitChange(None, None, None), **none)

@@ -1,4 +1,4 @@
-"""/v1/locks: names that one owner at a time may have, or as many as there are places."""
+"""/v1/locks: distributed locks with leases. A lock with several places is a semaphore."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class OwnerQuery(Query, forbid_unknown_fields=True, frozen=True):
 
 
 class LocksQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before."""
+    """`cursor` is the `next_cursor` of the previous page."""
 
     cursor: Annotated[str, Meta(max_length=6 * KEY_CHARACTERS_MAX)] = ""
 
@@ -91,7 +91,7 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
 @routes.add(
     "POST",
     "/v1/locks/{name}",
-    "Take a lock, or wait for it; whoever has it already renews it",
+    "Acquire a lock or wait for it; for its current owner, renew it",
     need=SUBMIT_QUEUE,
     places={"name": Label},
     patience_s=330.0,
@@ -106,12 +106,13 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
     if result is Rejected.CONFLICT:
         circle = " -> ".join(map(shown, views.lock_circle(services.raft.state, name, body.owner)))
         raise ProblemError(
-            "lock_circle", f"{body.owner!r} would wait for itself, by way of the locks {circle}"
+            "lock_circle",
+            f"{body.owner!r} would wait for itself (a deadlock) through the locks {circle}",
         )
     if isinstance(result, Locked) and result.ticket:
         await _wait(call, name, result.ticket)
     elif not isinstance(result, Locked):
-        await propose(services, command)  # says why it is refused
+        await propose(services, command)  # raises the error for the rejection
     row = views.lock(services.raft.state, name)
     if row is None or row.find(body.owner) is None:
         raise _locked(row)
@@ -119,7 +120,7 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
 
 
 async def _wait(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> None:
-    """Until it is granted or the time is up. Whoever does not wait any more leaves the queue."""
+    """Waits until the lock is granted. On timeout or disconnect, leaves the lock's wait queue."""
     services, body = call.services, call.body
     is_granted = False
     try:
@@ -134,12 +135,12 @@ async def _wait(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> 
 
 def _locked(row: Lock | None) -> ProblemError:
     if row is None or row.free > 0:
-        return ProblemError("locked", "it was taken and given back meanwhile: ask again")
+        return ProblemError("locked", "the lock was held and has just been released: try again")
     if row.size > 1:
         return ProblemError("locked", f"all its {row.size} places are taken")
     holder, *others = row.holders
-    if others:  # it had more places when they took them
-        return ProblemError("locked", f"{len(row.holders)} owners have it, who all must go first")
+    if others:  # The lock was shrunk after they acquired it.
+        return ProblemError("locked", f"{len(row.holders)} owners have it, and all must release it")
     if not holder.ttl_ms:
         return ProblemError("locked", f"{holder.owner} has it for as long as it runs")
     until = time_text(holder.expires_ms)
@@ -159,20 +160,20 @@ async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
     await _own(call.services, RenewLock(name, body.owner, ms(body.ttl_seconds)))
     row = views.lock(call.services.raft.state, name)
     if row is None or row.find(body.owner) is None:
-        raise ProblemError("lock_lost", "it was given back in this very moment")
+        raise ProblemError("lock_lost", "the lock was released right after it was renewed")
     return _answer(row, body.owner)
 
 
 @routes.add(
     "PATCH",
     "/v1/locks/{name}",
-    "Say how many owners at a time may have a lock",
+    "Set how many owners may hold a lock at the same time",
     need=OPERATE_QUEUE,
     places={"name": Label},
     problems=("feature_level",),
 )
 async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
-    """Who has a place keeps it, also if there are fewer than before."""
+    """Current holders keep the lock, even if there are more of them than the new size."""
     services, name = call.services, _name(call)
     require_links(services)
     await propose(services, SizeLock(name, call.body.size))
@@ -182,7 +183,7 @@ async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
 @routes.add(
     "DELETE",
     "/v1/locks/{name}",
-    "Give a lock back, or leave its queue",
+    "Release a lock, or stop waiting for it",
     need=SUBMIT_QUEUE,
     places={"name": Label},
     problems=("lock_lost",),
@@ -195,9 +196,13 @@ async def _own(services: Services, command: RenewLock | ReleaseLock) -> None:
     result = await services.proposer.propose(command)
     if result is Rejected.STALE_ATTEMPT:
         raise ProblemError(
-            "lock_lost", f"{command.owner!r} does not have this lock: its time was up, or never did"
+            "lock_lost",
+            f"{command.owner!r} does not have this lock: its lease has expired, or it "
+            "never acquired the lock",
         )
     if result is Rejected.IN_USE:
-        raise ProblemError("lock_lost", f"{command.owner} runs: cancel it to free the lock")
+        raise ProblemError(
+            "lock_lost", f"{command.owner} holds the lock while it runs: cancel it to free the lock"
+        )
     if isinstance(result, Rejected):
         await propose(services, command)

@@ -1,4 +1,4 @@
-"""What stands in the query of requests about several resources."""
+"""Query parameter types that several resources share."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ Limit = Annotated[int, Meta(ge=1, le=500)]
 
 
 class PageQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before."""
+    """`cursor` is the `next_cursor` of the previous page."""
 
     limit: Limit = 50
     cursor: Cursor = ""
 
 
 class WorkersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before. So many at once that few have more."""
+    """`cursor` is the `next_cursor` of the previous page. Most clusters fit in one default page."""
 
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 500
     cursor: Cursor = ""
@@ -45,8 +45,10 @@ Preview = Annotated[
     Meta(
         ge=0,
         le=10_000,
-        description="Payloads and outputs with more bytes come as a text with their beginning; 0: "
-        "whole.",
+        description=(
+            "Payloads and outputs longer than this many bytes are truncated to a string. "
+            "With 0 they are returned whole."
+        ),
     ),
 ]
 
@@ -55,7 +57,7 @@ MetadataTexts = Annotated[
     tuple[MetadataText, ...],
     Meta(
         max_length=METADATA_MAX,
-        description="A name and its value, as order:42 or order=42; several of these must all fit.",
+        description="A name and value, as order:42 or order=42. If repeated, all must match.",
     ),
 ]
 
@@ -77,6 +79,6 @@ class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     metadata: MetadataTexts = ()
     description: Words = ""
     unique_key: Annotated[
-        str, Meta(description="The job of task `name` that has this key, as long as it is taken.")
+        str, Meta(description="Finds the job of task `name` that currently holds this unique key.")
     ] = ""
     status: Literal["", Status] = ""

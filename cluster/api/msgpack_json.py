@@ -1,8 +1,8 @@
-"""MessagePack to JSON text, piece by piece.
+"""Converts a MessagePack body to JSON text in chunks.
 
-Everything behind knows one form of a payload, so such bodies are decoded into objects and written
-as JSON. With 8 MiB at once the loop would stand still for most of a second, so a large document is
-cut between its items; the parser that finds the cuts makes no objects.
+The rest of the node handles only JSON payloads. Converting 8 MiB at once would block the event loop
+for most of a second, so a large document is split between its items, which are found without
+decoding them.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import msgspec
 from cluster.api.errors import ProblemError
 
 PIECE_BYTES, ITEMS_AT_ONCE = 16 << 10, 4_096
-BYTES_AT_ONCE = 3 << 18  # three of them are four letters
-HEADS = {b"\xc4": 2, b"\xc5": 3, b"\xc6": 5}  # in front of bytes, with their number
+BYTES_AT_ONCE = 3 << 18  # a multiple of 3, so base64 chunks need no padding
+HEADS = {b"\xc4": 2, b"\xc5": 3, b"\xc6": 5}  # header length by `bin` type byte
 ARRAY, MAP = "[]", "{}"
 
 _encode = msgspec.json.Encoder().encode
@@ -26,9 +26,9 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 def to_json(raw: bytes) -> Generator[None, None, bytes]:
-    """The same document as JSON text; bytes become base64 text, NaN null, number keys text. Others
-    may run where it yields. Raises ProblemError."""
-    text = BytesIO()  # to join many MiB of parts would take long
+    """Converts a document to JSON. Bytes become base64, NaN becomes null, and numeric keys become
+    strings. Yields so that other tasks can run. Raises ProblemError."""
+    text = BytesIO()  # Joining many MiB of parts at the end would be slow.
     yield from _write(text, raw)
     return text.getvalue()
 
@@ -63,7 +63,7 @@ def _write_bytes(text: BytesIO, raw: bytes, head: int) -> Generator[None, None, 
 
 
 def _cut(text: BytesIO, raw: bytes, shape: str) -> Generator[None, None, int]:
-    """Write an array or map; returns where it ends."""
+    """Converts an array or map in chunks, and returns the offset of its end."""
     parser = msgpack.Unpacker(max_buffer_size=len(raw))
     parser.feed(raw)
     is_map = shape == MAP
@@ -71,7 +71,7 @@ def _cut(text: BytesIO, raw: bytes, shape: str) -> Generator[None, None, int]:
     text.write(shape[:1].encode())
     comma = b""
     start = end = int(parser.tell())
-    items = 0  # between the two
+    items = 0  # the items between `start` and `end`
     for _ in range(count):
         begin = end
         if is_map:
@@ -101,7 +101,7 @@ def _cut(text: BytesIO, raw: bytes, shape: str) -> Generator[None, None, int]:
 
 
 def _shape(raw: bytes) -> str:
-    """Of a document: nothing for what has no items."""
+    """Returns ARRAY or MAP according to the document's first byte, or "" for a scalar."""
     kind = raw[0] if raw else 0
     if 0x90 <= kind <= 0x9F or kind in (0xDC, 0xDD):
         return ARRAY
@@ -109,7 +109,7 @@ def _shape(raw: bytes) -> str:
 
 
 def _items(packed: bytes, count: int, shape: str) -> bytes:
-    """Some items as text, without the brackets around them."""
+    """Converts `count` packed items to JSON, without the enclosing brackets."""
     kind = 0xDF if shape == MAP else 0xDD
     return _at_once(b"%c%b%b" % (kind, count.to_bytes(4, "big"), packed))[1:-1]
 
@@ -121,7 +121,7 @@ def _at_once(raw: bytes) -> bytes:
         raise _no_document(str(error)) from None
     except (TypeError, ValueError, RecursionError) as error:
         raise ProblemError(
-            "validation", f"the body has no JSON form: {error}", pointer=""
+            "validation", f"the body cannot be converted to JSON: {error}", pointer=""
         ) from None
 
 

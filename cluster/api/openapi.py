@@ -12,36 +12,41 @@ from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.plain import INDEX_HEADER, LEADER_HEADER
 from cluster.api.routing import HISTORY_HEADER, HISTORY_TEXT, Endpoint, Header, ReadQuery
 
-# Whoever opens /docs meets what they need first at the top; subjects in neither stand in between.
+# The order of the sections in /docs, most important first. Tags in neither list go in between.
 TAGS_FIRST = (
     *("jobs", "schedules", "calendars", "queues", "workflows", "locks", "limits", "dead letters"),
     *("workers", "cluster", "stats", "health", "access", "alerts"),
 )
 TAGS_LAST = ("documentation", "dashboard", "lab")
-REPLACED = frozenset(("CallbackRequest",))  # a change gives such an object as a whole
+REPLACED = frozenset(("CallbackRequest",))  # A PATCH replaces these objects as a whole.
 HEADER_REF = "#/components/headers/{name}"
 PATH_PARAMETER = re.compile(r"{(\w+)}")
 PATH_ID = re.compile(r"{(\w+)_id}")
 DESCRIPTION = (
-    "Distributed job scheduler. Any node answers any request. Times are RFC 3339 in UTC, durations "
-    "seconds, ids opaque text. Refusals are problem documents (RFC 9457) with a stable `code`."
+    "Distributed job scheduler. Any node answers any request. Times are RFC 3339 in UTC, "
+    "durations are in seconds, and ids are opaque strings. Errors are problem documents "
+    "(RFC 9457) with a stable `code`."
 )
 EVERY = (
     Header(INDEX_HEADER, "How many entries of the log the answering node has applied.", int),
-    Header(LEADER_HEADER, "Address of the node that leads, if one is known."),
+    Header(LEADER_HEADER, "The address of the leader, if one is known."),
 )
 PAST = Header(HISTORY_HEADER, HISTORY_TEXT)
-LOCATION = Header("Location", "Where to find it.")
+LOCATION = Header("Location", "The URL of the created resource.")
 PAUSE = Header("Retry-After", "Seconds after which to try again.", int)
-# What a header of the request adds to the answer.
-TOLD = {
-    "Idempotency-Key": Header("Idempotency-Replayed", "`true`: the answer of the first request."),
-    "Prefer": Header("Preference-Applied", "`return=minimal`, if the answer is that."),
+# The response header that each of these request headers can cause.
+RESPONSE_HEADER_OF = {
+    "Idempotency-Key": Header(
+        "Idempotency-Replayed", "`true` if this repeats the response to an earlier request."
+    ),
+    "Prefer": Header(
+        "Preference-Applied", "`return=minimal` if the response has the minimal form."
+    ),
 }
 
 
 def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
-    """The document for all rows."""
+    """Builds the OpenAPI document for these endpoints."""
     rows = sorted(table, key=_place)
     types: list[Any] = [Problem, str]
     for row in rows:
@@ -53,7 +58,7 @@ def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
     paths: dict[str, dict[str, Any]] = {}
     for row in rows:
         paths.setdefault(row.path, {})[row.method.lower()] = _operation(row, by_type, components)
-    _list_alike(components)
+    _tuples_as_lists(components)
     used = {row.query.__name__ for row in rows} | {"Query"}
     return {
         "openapi": "3.1.0",
@@ -86,7 +91,7 @@ def _operation(
     need = row.need
     operation["security"] = [] if need.is_open else [{"key": []}, {}]
     if row.local:
-        notes.append("Answered by the asked node itself.")
+        notes.append("The node that receives this request answers it without forwarding.")
     if row.handler.__doc__:
         notes.append(row.handler.__doc__)
     operation["description"] = "\n\n".join([*notes, need.text()])
@@ -130,7 +135,7 @@ def _parameters(
 
 
 def _problems(row: Endpoint) -> set[str]:
-    """Codes of the row, and those that come with its kind."""
+    """Returns an endpoint's error codes: the declared ones and those implied by its properties."""
     codes = {*row.problems}
     if not row.need.is_open:
         codes |= {"unauthorized", "forbidden"}
@@ -141,7 +146,7 @@ def _problems(row: Endpoint) -> set[str]:
     if row.method != "GET":
         codes.add("cross_origin")
     for noun in PATH_ID.findall(row.path):
-        if row.method != "PUT" or not row.path.endswith(f"{{{noun}_id}}"):  # that creates it
+        if row.method != "PUT" or not row.path.endswith(f"{{{noun}_id}}"):  # PUT creates it
             codes.add(f"unknown_{noun}")
     if row.by_leader:
         codes |= {"no_quorum", "overloaded", "disk_full", "outcome_unknown"}
@@ -155,7 +160,14 @@ def _header_refs(headers: Iterable[Header]) -> dict[str, Any]:
 
 
 def _all_headers(rows: list[Endpoint]) -> list[Header]:
-    return [*EVERY, LOCATION, PAUSE, PAST, *TOLD.values(), *chain(*(row.tells for row in rows))]
+    return [
+        *EVERY,
+        LOCATION,
+        PAUSE,
+        PAST,
+        *RESPONSE_HEADER_OF.values(),
+        *chain(*(row.tells for row in rows)),
+    ]
 
 
 def _header(header: Header) -> dict[str, Any]:
@@ -185,18 +197,22 @@ def _responses(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
 
 
 def _successes(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
-    said: dict[int, list[str]] = {row.status: [row.summary]}
+    descriptions: dict[int, list[str]] = {row.status: [row.summary]}
     schemas: dict[int, list[Any]] = {row.status: []}
     if row.answer is not None:
         schemas[row.status].append(by_type[repr(row.answer)])
     for other in row.also:
-        said.setdefault(other.status, []).append(other.when)
+        descriptions.setdefault(other.status, []).append(other.when)
         schemas.setdefault(other.status, []).append(by_type[repr(other.answer)])
-    told = [*EVERY, *row.tells, *(TOLD[h.name] for h in row.headers if h.name in TOLD)]
+    common = [
+        *EVERY,
+        *row.tells,
+        *(RESPONSE_HEADER_OF[h.name] for h in row.headers if h.name in RESPONSE_HEADER_OF),
+    ]
     successes: dict[str, Any] = {}
-    for status, texts in said.items():
+    for status, texts in descriptions.items():
         place = (LOCATION,) if status == 201 else ()
-        headers = _header_refs([*told, *place])
+        headers = _header_refs([*common, *place])
         success: dict[str, Any] = {"description": ". ".join(texts), "headers": headers}
         if found := schemas[status]:
             schema = found[0] if len(found) == 1 else {"anyOf": found}
@@ -210,29 +226,29 @@ def _successes(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
 
 
 def _bare(media: str) -> dict[str, Any]:
-    """What is known of a body without a struct: OpenAPI 3.1 gives bytes no schema."""
+    """Describes a body that has no struct type. In OpenAPI 3.1, binary bodies have no schema."""
     if media == "application/json":
         return {"schema": {"type": "object"}}
     return {"schema": {"type": "string"}} if media.startswith("text/") else {}
 
 
-def _list_alike(schema: Any) -> None:
-    """Pairs of one type, such as two numbers, as lists of this length: what generates clients stops
-    at the `"items": false` that says the same."""
+def _tuples_as_lists(schema: Any) -> None:
+    """Rewrites tuple schemas as fixed-length lists, because client generators fail on `"items":
+    false`."""
     if isinstance(schema, list):
         for each in schema:
-            _list_alike(each)
+            _tuples_as_lists(each)
     elif isinstance(schema, dict):
         if schema.get("items") is False:
             kinds = schema.pop("prefixItems")
             schema["items"] = kinds[0] if all(k == kinds[0] for k in kinds) else {"anyOf": kinds}
         for each in schema.values():
-            _list_alike(each)
+            _tuples_as_lists(each)
 
 
 def _changing(name: str, components: dict[str, Any]) -> dict[str, Any]:
-    """A reference to the same fields for a change: none is required, none has a default that a
-    client would send, and null takes one back. So inside of objects that are changed in part."""
+    """Returns a reference to the PATCH variant of a component. No field is required or has a
+    default, and null resets a field. Nested objects get the same treatment."""
     changed = f"{name}Changes"
     if changed not in components:
         kind = components[name]
@@ -249,12 +265,12 @@ def _changing(name: str, components: dict[str, Any]) -> dict[str, Any]:
 
 
 def _changing_field(schema: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:
-    told = {key: value for key, value in schema.items() if key not in ("default", "anyOf")}
+    common = {key: value for key, value in schema.items() if key not in ("default", "anyOf")}
     kinds = schema.get("anyOf")
     if kinds is None:
-        kinds, told = [told], {}
+        kinds, common = [common], {}
     changed = [_changing_object(kind, components) for kind in kinds if kind != {"type": "null"}]
-    return {**told, "anyOf": [*changed, {"type": "null"}]}
+    return {**common, "anyOf": [*changed, {"type": "null"}]}
 
 
 def _changing_object(kind: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:

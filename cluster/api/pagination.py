@@ -1,4 +1,4 @@
-"""Named things: one, and lists that are given whole to whoever does not ask for pages."""
+"""Helpers that look up and page resources by name. Without `limit`, a list is returned whole."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ R = TypeVar("R", bound=Struct)
 
 WHOLE_MAX = 10_000
 
-CURSOR_CHARACTERS_MAX = 6 * LABEL_CHARACTERS_MAX  # four bytes each, in base64
+CURSOR_CHARACTERS_MAX = 6 * LABEL_CHARACTERS_MAX  # A character takes up to 4 bytes, before base64.
 
 
 class NamesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before. Without `limit` all are listed, as far as
-    one answer holds them."""
+    """`cursor` is the `next_cursor` of the previous page. Without `limit`, as many items are listed
+    as fit in one response."""
 
     limit: Annotated[int, Meta(ge=1, le=500)] | None = None
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
 
 
 async def in_slices(services: Services, answers: Iterable[T]) -> list[T]:
-    """All of a list that has no pages. Others run while it is made."""
+    """Collects an unpaged list, and lets other tasks run between its items."""
     made, slices = list[T](), Slices(services.clock)
     for each in answers:
         made.append(each)
@@ -53,8 +53,8 @@ async def page_by_name(
     name_of: Callable[[T], str],
     answer: Callable[[T], A],
 ) -> tuple[list[A], str | None]:
-    """Those that were asked for, and where the next page begins. `find` looks for so many after a
-    name. Raises ProblemError for a cursor that is none."""
+    """Returns one page and the cursor of the next. `find(after, n)` searches for n items after a
+    name. Raises ProblemError for an invalid cursor."""
     after = place_in(query.cursor, b"n", bytes.decode) if query.cursor else ""
     limit = query.limit or WHOLE_MAX
     found = await Slices(services.clock).run(find(after, limit + 1))
@@ -67,7 +67,7 @@ async def page_by_name(
 async def page_of_rows(
     call: Call[None, NamesQuery], table: NamedRows[Any], answer: Callable[[Any], A]
 ) -> Page[A]:
-    """Of a table in which things stand by name: those that who asks may see."""
+    """Returns one page of a table that is keyed by name, limited to the caller's tenant."""
 
     def find(after: str, limit: int) -> Search[list[Any]]:
         yield
@@ -77,7 +77,7 @@ async def page_of_rows(
 
 
 def named_row(call: Call[Any, Any], table: NamedRows[R]) -> R:
-    """The one that the path names. Raises ProblemError if there is none."""
+    """Returns the row whose name is in the URL. Raises ProblemError if there is none."""
     row = table.find(own(call.path("name")))
     if row is None:
         raise refusal(Rejected.UNKNOWN, about=table)

@@ -1,7 +1,7 @@
-"""/v1/queues: what waits in a queue, and what operators say of it.
+"""/v1/queues: the routes that show, pause, limit and purge queues.
 
-A queue is there from its first job on; what is said of it stays when it has none. What runs already
-goes on when a queue is paused.
+A queue exists from its first job on, and keeps its settings when it is empty. Running jobs continue
+when their queue is paused.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ routes = Routes("queues", {"name": Label})
 
 
 class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before."""
+    """`cursor` is the `next_cursor` of the previous page."""
 
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
 
@@ -55,15 +55,16 @@ class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 
 def _queue(services: Services, view: QueueView, due_ms: int | None) -> wire.QueueView:
-    said = views.control(services.raft.state, "queue", view.name)
+    setting = views.control(services.raft.state, "queue", view.name)
     limit = views.limit(services.raft.state, Subject("queue", view.name))
     waits_ms = max(services.clock.now_ms() - due_ms, 0) if due_ms is not None else None
     return wire.QueueView(
         shown(view.name), view.scheduled, view.ready, view.retrying, view.running,
         waits_ms / 1000 if waits_ms is not None else None,
-        bool(said.paused_ms), time_field(said.paused_ms), said.note or None, said.jobs_max or None,
-        *limit_texts(limit), shown(limit.fair_by) or None, limit.weight or None,
-        limit.aging_ms / 1000 or None, limit.by_deadline, shown(limit.sticky_by) or None,
+        bool(setting.paused_ms), time_field(setting.paused_ms), setting.note or None,
+        setting.jobs_max or None, *limit_texts(limit), shown(limit.fair_by) or None,
+        limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
+        shown(limit.sticky_by) or None,
     )  # fmt: skip
 
 
@@ -72,7 +73,7 @@ def limit_texts(limit: Limit) -> tuple[int | None, str | None, int | None]:
 
 
 async def _answers(services: Services, found: list[QueueView]) -> list[wire.QueueView]:
-    """Where thousands of keys hold jobs of theirs, a thread looks for the oldest ones."""
+    """Builds the API form of queues. With many keys, a thread finds the oldest ready jobs."""
     lines, oldest = services.ready.oldest_of([view.name for view in found])
     due_ms = await asyncio.to_thread(oldest) if lines > LINES_MANY else oldest()
     return [_queue(services, view, due_ms.get(view.name)) for view in found]
@@ -107,7 +108,7 @@ async def get_queue(call: Call[None, Query]) -> wire.QueueView:
 
 
 async def _shown(services: Services, name: str) -> wire.QueueView:
-    """One that nobody has used yet is empty."""
+    """Returns the API form of one queue. An unused queue is shown as empty."""
     (answer,) = await _answers(services, [views.queue(services.raft.state, name)])
     return answer
 
@@ -127,7 +128,7 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
         raise ProblemError("validation", "all queues together can only be paused")
     bound = None if jobs_max is UNSET else jobs_max or 0
     subject = Subject("queue", name)
-    limit_command(call.services, subject, call.body, **more)  # refused before anything is changed
+    limit_command(call.services, subject, call.body, **more)  # validates before any change
     await set_control(call.services, "queue", name, call.body, bound)
     await set_limit(call.services, subject, call.body, **more)
     return await _shown(call.services, name)
@@ -136,7 +137,7 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
 @routes.add(
     "POST",
     "/v1/queues/{name}/pause",
-    "Start nothing more of a queue; what runs goes on",
+    "Pause a queue; running jobs continue",
     need=OPERATE_QUEUE,
     problems=("feature_level",),
 )
@@ -151,7 +152,7 @@ async def pause_queue(call: Call[wire.QueuePauseRequest, Query]) -> wire.QueueVi
 @routes.add(
     "POST",
     "/v1/queues/{name}/resume",
-    "Start jobs of a queue again",
+    "Resume a paused queue",
     need=OPERATE_QUEUE,
     problems=("feature_level",),
 )
@@ -164,7 +165,7 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
 @routes.add(
     "POST",
     "/v1/queues/{name}/purge",
-    "Cancel what is pending in a queue",
+    "Cancel the pending jobs of a queue",
     need=OPERATE_QUEUE,
     once=True,
     patience_s=MANY_PATIENCE_S,
@@ -185,7 +186,7 @@ async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQ
 
 
 def _more(change: wire.QueueChange) -> More:
-    """Raises ProblemError."""
+    """Returns the fairness and ordering settings that the request changes."""
     more = More()
     if change.fair_by is not UNSET:
         more["fair_by"] = own(change.fair_by or "")
@@ -210,7 +211,9 @@ async def set_control(
     if change.paused is UNSET and change.note is UNSET and jobs_max is None:
         return
     needed = HOLDS if OF_TENANT in name else SHARING if name == EVERY else REPAIRS
-    require_level(services.raft.feature_level, needed, "pausing and bounding need")
+    require_level(
+        services.raft.feature_level, needed, "pausing queues or tasks and setting jobs_max need"
+    )
     command = SetControl(
         kind,
         name,

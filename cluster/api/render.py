@@ -1,7 +1,7 @@
-"""Rows to answers: times to RFC 3339, payloads spliced in as they came.
+"""Converts jobs to their API representation, with RFC 3339 times and unparsed payloads.
 
-Payloads are JSON text since the edge let them in; outputs come from workers, so they are looked at
-before they are spliced into a document of ours.
+Payloads were validated as JSON on submission. Outputs come from workers, so they are checked before
+they are embedded in a response.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from quorate.wire.jobs import TimelineEvent
 NULL = msgspec.Raw(b"null")
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 DAY_S = 86_400
-# One answer may have tens of thousands of times. Put together from these, each costs a tenth of
-# what `datetime` takes.
+# A response may have tens of thousands of timestamps. Building them from these tables is ten times
+# faster than `datetime`.
 _MINUTES = [f"T{minute // 60:02d}:{minute % 60:02d}:" for minute in range(1440)]
 _SECONDS = [f"{second:02d}." for second in range(60)]
 _MILLISECONDS = [f"{ms:03d}Z" for ms in range(1000)]
@@ -46,7 +46,8 @@ def _day_text(day: int) -> str:
 
 
 def time_text(epoch_ms: int) -> str | None:
-    """RFC 3339 in UTC with milliseconds; None for 0, and for a moment that never comes."""
+    """Formats a time as RFC 3339 in UTC with milliseconds. Returns None for 0 and for the start
+    time of a job that waits for other jobs."""
     if not epoch_ms or epoch_ms == lifecycle.FOR_JOBS_MS:
         return None
     second, ms = divmod(epoch_ms, 1000)
@@ -54,8 +55,8 @@ def time_text(epoch_ms: int) -> str | None:
     return f"{_day_text(day)}{_MINUTES[second // 60]}{_SECONDS[second % 60]}{_MILLISECONDS[ms]}"
 
 
-# The same for the fields of answers, which are a `datetime` for whoever reads them. It is text that
-# goes straight to the encoder: nobody here may compute with it.
+# `time_text`, typed for response fields that clients read as `datetime`. The value is really a
+# string for the encoder, so do not compute with it.
 time_field = cast(Callable[[int], datetime | None], time_text)
 
 
@@ -74,14 +75,15 @@ def output_json(output: bytes | None) -> msgspec.Raw:
 
 @lru_cache(maxsize=1024)
 def retry_answer(retry: RetrySpec) -> Any:
-    """For a field that programs read as a `dict`."""
+    """Returns the API form of a retry policy, which clients read as a `dict`."""
     return wire.RetryAnswer(
         retry.strategy, retry.base_ms / 1000, retry.max_ms / 1000, bool(retry.jitter)
     )
 
 
 def _total_seconds(view: JobView) -> float | None:
-    """The limit as it was given: the deadline was computed some ms before the job was booked."""
+    """Reconstructs the submitted total timeout. It is rounded, because the deadline was computed a
+    few ms before the job was created."""
     if not view.deadline_ms:
         return None
     total_ms = view.deadline_ms - view.created_ms
@@ -89,7 +91,7 @@ def _total_seconds(view: JobView) -> float | None:
 
 
 def reason_of(view: JobView) -> str | None:
-    """Why a job is pending."""
+    """Returns the `reason` why a job is pending, or None if it is not pending."""
     if view.state == lifecycle.READY:
         return next(shut(facts_of(view)), lifecycle.REASON[view.state])
     if view.run_at_ms == lifecycle.FOR_JOBS_MS:
@@ -165,7 +167,7 @@ def _placement(wants: Wants, unmet: str) -> Any:
 
 
 def timeline(view: JobView) -> list[TimelineEvent]:
-    """What is known of a job's life, oldest first."""
+    """Returns the events of a job's timeline, oldest first."""
     events = [TimelineEvent(time_field(view.created_ms), "created", None, None, None)]
     attempts = view.attempts or []
     for a in attempts:
@@ -190,14 +192,14 @@ def _error_text(error_type: str, message: str) -> str | None:
     return f"{error_type}: {message}".removesuffix(": ") if error_type else message or None
 
 
-def _last_event(view: JobView, attempt_told: bool) -> TimelineEvent:
-    """Where the job stands now, or how it ended. The end of a last attempt that failed is told
-    already; what remains to say is that there will be no other."""
+def _last_event(view: JobView, is_attempt_listed: bool) -> TimelineEvent:
+    """Returns the event for the job's current state or its end. If the final failed attempt is
+    already in the timeline, this is a plain `dead_letter` event."""
     attempt = view.attempt or None
     if lifecycle.is_finished(view.state):
         detail = _error_text(view.error_type, view.error_message)
         name = lifecycle.STATUS[view.state]
-        if attempt_told and view.state == lifecycle.FAILED:
+        if is_attempt_listed and view.state == lifecycle.FAILED:
             name, attempt, detail = "dead_letter", None, None
         return TimelineEvent(time_field(view.finished_ms), name, attempt, None, detail)
     if view.state == lifecycle.RUNNING:

@@ -1,7 +1,7 @@
-"""One row per endpoint; routing, decoding and the OpenAPI document are all derived from the rows.
+"""The route table. Routing, decoding and the OpenAPI document are derived from its `Endpoint`s.
 
-A handler gets a `Call` with everything decoded and returns a struct (encoded with the row's
-status), raw JSON bytes, or a response of its own. It never looks at statuses of errors.
+A handler gets a decoded `Call`. It returns a struct, raw JSON bytes or its own response, and raises
+`ProblemError` instead of choosing an error status.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 T = TypeVar("T")
 
 CONSISTENCY_TEXT = (
-    "stale: what the asked node has, even without a majority. leader: what the leader has, without "
-    "asking the others. linearizable: all that was acknowledged before the request, confirmed by a "
-    "majority, on any node."
+    "stale: reads the receiving node's state, even without a majority. leader: reads the "
+    "leader's state without asking other nodes. linearizable: includes every write "
+    "acknowledged before the request, confirmed by a majority, on any node."
 )
 Consistency = Annotated[
     Literal["stale", "leader", "linearizable"], Meta(description=CONSISTENCY_TEXT)
@@ -48,37 +48,37 @@ Consistency = Annotated[
 JSON_HEADERS = {"Content-Type": "application/json"}
 HISTORY_HEADER = "X-Quorate-History"
 HISTORY_TEXT = (
-    "incomplete: the answering node is still fetching finished jobs from the others, or nobody has "
-    "them; some may be left out here."
+    "incomplete: finished jobs may be missing from this response, because the node is "
+    "still fetching them from other nodes, or no node has them."
 )
 SERVICES = web.AppKey("services", Services)
-# Of a body beside its payload. The longest that any route but the `large` ones can use, which a
-# decoder reads in less time than others notice.
+# The size limit of a body, not counting its payload, except on `large` routes. A body of this size
+# is decoded without a noticeable pause.
 BODY_BYTES_MAX = 2 << 20
 # A follower forwards an oversized request without its body, and names the body's size here.
 DROPPED_BYTES_HEADER = "X-Quorate-Dropped-Bytes"
-LARGE_UNKNOWN = 1 << 20  # what a large body is taken for that does not tell its length
+LARGE_UNKNOWN = 1 << 20  # the assumed size of a body without Content-Length
 
 
 class Query(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """What every request takes: nothing."""
+    """The base type of query parameters. It accepts none."""
 
 
 class ReadQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """What every read of replicated state takes."""
+    """The query parameters of every read of the replicated state."""
 
     consistency: Consistency = "leader"
 
 
 class Empty(Struct, forbid_unknown_fields=True):
-    """A body that carries nothing."""
+    """An empty request body."""
 
 
 class Kept(dict[type, Any]):
-    """What the handlers of an application remember from one request to the next."""
+    """Holds one instance per type for handlers that keep state between requests, such as caches."""
 
     def of(self, kind: type[T]) -> T:
-        """The one of this kind, made when it is first asked for."""
+        """Returns the instance of this type, and creates it on first use."""
         if kind not in self:
             self[kind] = kind()
         return self[kind]  # type: ignore[no-any-return]
@@ -93,9 +93,11 @@ KEPT = web.AppKey("kept", Kept)
 
 
 class Call(Generic[B, Q]):
-    """One request, decoded. `raw` is the body as it came.
+    """A decoded request, as passed to a handler. `raw` is the undecoded body.
 
-    What only the leader may answer has a `proof`: until it is given, no answer leaves this node."""
+    A request that only the leader may answer has a `proof`. The response is withheld until the
+    proof confirms this node's leadership.
+    """
 
     __slots__ = ("body", "proof", "query", "raw", "request", "services")
     proof: LeadershipProof
@@ -117,14 +119,14 @@ class Call(Generic[B, Q]):
         return self.request.app[KEPT].of(kind)
 
     def is_gone(self) -> bool:
-        """Whether the client has left, so that nobody hears the answer."""
+        """Returns whether the client has disconnected."""
         transport = self.request.transport
         return transport is None or transport.is_closing()
 
 
 @dataclass(frozen=True)
 class Header:
-    """A request header that an endpoint honours, or one of its answers."""
+    """A request or response header, described for the OpenAPI document."""
 
     name: str
     description: str
@@ -133,15 +135,16 @@ class Header:
 
 ONCE_KEY = Header(
     "Idempotency-Key",
-    "A text of your choice. For a day, a request that is repeated with it has no further effect. "
-    "It gets the first answer again, or 409 `already_applied` if the leader has changed since.",
+    "A string of your choice. For a day, a repeated request with the same key has no "
+    "further effect. It gets the first response again, or 409 `already_applied` if the "
+    "leader has changed since.",
     Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX, pattern=PRINTABLE)],
 )
 
 
 @dataclass(frozen=True)
 class Also:
-    """A success beside the one of the row: another status, or another body with the same."""
+    """An additional success response of an endpoint, with another status or body type."""
 
     status: int
     answer: type
@@ -150,14 +153,14 @@ class Also:
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A row of the route table."""
+    """One entry of the route table: a method and path with its handler, types and options."""
 
     method: str
     path: str
     handler: Callable[[Any], Awaitable[Any]]
     summary: str
     tag: str
-    need: Need  # who may use it
+    need: Need  # the required permission
     status: int = 200
     body: type | None = None
     body_optional: bool = False
@@ -167,26 +170,26 @@ class Endpoint:
     gives: str = ""  # the media type of an answer that has no struct
     media: tuple[str, ...] = ("application/json", "application/msgpack")
     headers: tuple[Header, ...] = ()
-    tells: tuple[Header, ...] = ()  # headers of a success, beside those of every answer
-    # Types of what stands in the path, where it is more than a text.
+    tells: tuple[Header, ...] = ()  # extra headers of a successful response
+    # The types of the path parameters that are not plain strings.
     places: Mapping[str, Any] = field(default_factory=dict, hash=False)
     local: bool = False  # answered by the node itself, never forwarded
     upgrade: bool = False  # a WebSocket: refused instead of forwarded
     decodes: bool = True  # False: the handler reads the body itself
     large: bool = False  # its body may have all of `request_max_bytes`
-    fills_memory: bool = False  # with many jobs: it is read where there is room for them
-    changes: bool = False  # what the body leaves out stays as it is
-    patience_s: float = 30.0  # how long a forwarded request may stay silent
-    for_client: bool = False  # of no use once the client has left; reads never are
-    often: bool = False  # so much asked for that it is compared before paths like it
-    past: bool = False  # tells of finished jobs, and whether some are lacking
-    hands_over: bool = False  # ends leadership itself, so the old leader's answer is waited for
+    fills_memory: bool = False  # The body has many jobs, so it is read only if memory allows.
+    changes: bool = False  # a partial update: omitted fields keep their values
+    patience_s: float = 30.0  # the read timeout when the request is forwarded
+    for_client: bool = False  # Cancel it when the client disconnects. Reads always are.
+    often: bool = False  # frequently used, so it is matched before similar paths
+    past: bool = False  # reads the history, and reports if that is incomplete
+    hands_over: bool = False  # transfers leadership, so followers keep waiting for the old leader
     # Whether the request would do harm if it ran twice, so that its Idempotency-Key must prevent
     # that; or a function of the body that says so. Submissions handle their keys themselves.
     once: bool | Callable[[Any], bool] = False
     problems: tuple[str, ...] = ()  # codes worth documenting
     compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
-    on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Told of each error.
+    on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Called on each error.
 
     @property
     def keeps_body(self) -> bool:
@@ -196,11 +199,11 @@ class Endpoint:
 
     @property
     def by_leader(self) -> bool:
-        """Whether nobody else may answer: it changes something, or asks what a change would do."""
+        """Whether only the leader may answer, because the request is a write or a dry run."""
         return not (self.local or self.upgrade or issubclass(self.query, ReadQuery))
 
     def level_of(self, request: web.Request) -> str | None:
-        """How fresh the answer must be, unchecked; None for what reads no replicated state."""
+        """Returns the requested consistency level, unvalidated, or None if this is not a read."""
         if not issubclass(self.query, ReadQuery):
             return None
         default = self.query().consistency
@@ -208,14 +211,13 @@ class Endpoint:
 
 
 def _is_response(kind: Any) -> bool:
-    """`issubclass` would ask each of aiohttp's errors, and all of them remember for each type that
-    it is none of theirs: more than 1 MiB."""
+    """Returns whether `kind` is an aiohttp response type. `issubclass` would fill the ABC caches of
+    all of aiohttp's exception classes, which takes more than 1 MiB."""
     return web.StreamResponse in getattr(kind, "__mro__", ())
 
 
-def _said(handler: Callable[..., Any]) -> dict[str, Any]:
-    """What the handler's annotations say of a row. An answer that is made by hand, as a response or
-    as bytes, has no struct."""
+def _options_from_hints(handler: Callable[..., Any]) -> dict[str, Any]:
+    """Derives the body, query, response type and status from a handler's type annotations."""
     hints = get_type_hints(handler, include_extras=True)
     answer = hints.pop("return")
     (call,) = hints.values()
@@ -235,8 +237,8 @@ def _has_required(kind: type[Struct]) -> bool:
 
 
 class Routes:
-    """The rows of one resource, in the order of their definition. `places` are the types of what
-    stands in their paths, as in `Endpoint`."""
+    """The endpoints of one resource, in order of definition. `places` gives the types of their path
+    parameters."""
 
     def __init__(self, tag: str, places: Mapping[str, Any] | None = None) -> None:
         self._tag = tag
@@ -249,43 +251,42 @@ class Routes:
     def add(
         self, method: str, path: str, summary: str, *, need: Need, **more: Any
     ) -> Callable[[F], F]:
-        """Register the decorated function as the handler of a row. A GET that the node does not
-        answer by itself reads replicated state. What is done to a thing that the path names needs
-        no body, if that has only options."""
+        """Registers the decorated function as an endpoint's handler. A GET accepts `consistency`
+        unless it is `local` or a WebSocket. A POST to a path with a parameter may omit its body if
+        the body has no required field."""
         is_read = method == "GET" and not (more.get("local") or more.get("upgrade"))
 
         def register(handler: F) -> F:
             places = {name: kind for name, kind in self._places.items() if f"{{{name}}}" in path}
-            said = {**_said(handler), "places": places, **more}
-            if is_read and said["query"] is Query:
-                said["query"] = ReadQuery
-            if method == "POST" and "{" in path and said["body"] is not None:
-                said.setdefault("body_optional", not _has_required(said["body"]))
-            if said.get("once"):
-                said["headers"] = (*said.get("headers", ()), ONCE_KEY)
+            options = {**_options_from_hints(handler), "places": places, **more}
+            if is_read and options["query"] is Query:
+                options["query"] = ReadQuery
+            if method == "POST" and "{" in path and options["body"] is not None:
+                options.setdefault("body_optional", not _has_required(options["body"]))
+            if options.get("once"):
+                options["headers"] = (*options.get("headers", ()), ONCE_KEY)
                 repeats = ("idempotency_mismatch", "already_applied")
-                said["problems"] = (*said.get("problems", ()), *repeats)
-            self._rows.append(Endpoint(method, path, handler, summary, self._tag, need, **said))
+                options["problems"] = (*options.get("problems", ()), *repeats)
+            self._rows.append(Endpoint(method, path, handler, summary, self._tag, need, **options))
             return handler
 
         return register
 
 
-def _turn(row: Endpoint) -> tuple[list[bool], bool]:
+def _matching_order(row: Endpoint) -> tuple[list[bool], bool]:
     return ["{" in part for part in row.path.split("/")], not row.often
 
 
 def all_rows(package: str, folder: Path) -> tuple[Endpoint, ...]:
-    """The rows of every module below `package` that has `routes`, in the order in which a request
-    is compared with them: a fixed path comes before one with a parameter in the same place, and
-    among those like it what is asked often."""
+    """Imports every module below `package` and returns their endpoints in matching order: fixed
+    path segments before parameters, and frequently used routes before similar ones."""
     modules = (import_module(each.name) for each in walk_packages([str(folder)], f"{package}."))
     found = [row for module in modules for row in vars(module).get("routes", ())]
-    return tuple(sorted(found, key=_turn))
+    return tuple(sorted(found, key=_matching_order))
 
 
 class Place(NamedTuple):
-    """Where a row is found."""
+    """A line of places.txt: a route's methods and path, and the module that defines it."""
 
     methods: list[str]
     path: str
@@ -293,16 +294,18 @@ class Place(NamedTuple):
 
 
 def places() -> Iterator[Place]:
-    """Of all rows in the order of `all_rows`, without loading one."""
+    """Lists all routes in the order of `all_rows`, without importing their modules."""
     for line in Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines():
         methods, path, module = line.split()
         yield Place(methods.split(","), path, module)
 
 
 class Served:
-    """What aiohttp calls for a row. Callable with the row as `endpoint`, so that middlewares know
-    what they are in front of. The first request loads it: all rows take several MiB, and few nodes
-    are ever asked for most of them."""
+    """The aiohttp handler of one endpoint. Middlewares read its `endpoint` attribute.
+
+    The endpoint's module is imported on the first request, because all modules together take
+    several MiB and most nodes use only a few.
+    """
 
     __slots__ = (
         *("_body_bytes_max", "_decoder", "_needs_query", "_place", "_services"),
@@ -317,7 +320,7 @@ class Served:
         self.is_loaded = False
 
     async def load(self) -> None:
-        """In a thread, as others are not to wait for it."""
+        """Imports the endpoint's module in a thread, so that other requests are not blocked."""
         module = await asyncio.to_thread(import_module, self._place.module)
         for row in module.routes:
             if row.path == self._place.path and row.method in self._place.methods:
@@ -344,8 +347,8 @@ class Served:
             size = request.content_length
             with self._services.vitals.taking_in(LARGE_UNKNOWN if size is None else size) as lacks:
                 if lacks is not None:
-                    told = f"{lacks}; nothing was applied: send fewer jobs at a time"
-                    raise ProblemError("memory_full", told)
+                    message = f"{lacks}; nothing was applied: send fewer jobs at a time"
+                    raise ProblemError("memory_full", message)
                 return await self._serve(request)
         return await self._serve(request)
 
@@ -389,7 +392,7 @@ class Served:
         return await call.kept(Answers).once(self._services, call.request, call.raw, handle)
 
     async def _read(self, request: web.Request) -> bytes:
-        """The body. One that is too long is refused before it has come, if it tells its length."""
+        """Reads the body. If Content-Length is too large, it is rejected without being read."""
         self.require_fit(request.content_length or 0)
         if self.endpoint.on_refusal is not None and DROPPED_BYTES_HEADER in request.headers:
             self.require_fit(self._body_bytes_max + 1)
@@ -403,12 +406,12 @@ class Served:
     def require_fit(self, size: int) -> None:
         """Raises ProblemError for a body that is too long."""
         if not self.fits(size):
-            told = f"the body of this request may have {self._body_bytes_max} bytes"
-            raise ProblemError("payload_too_large", told)
+            message = f"the body of this request may have {self._body_bytes_max} bytes at most"
+            raise ProblemError("payload_too_large", message)
 
 
 def respond(answer: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """A JSON answer; bytes are taken as JSON text."""
+    """Builds a JSON response. Bytes are sent as they are, and None gives a 204."""
     if answer is None:
         return web.Response(status=204)
     body = answer if isinstance(answer, bytes) else encode_json(answer)

@@ -1,6 +1,5 @@
-"""/v1/store: what workers and clients need to know of the cluster to keep their store clean.
-
-Nodes know nothing of that store, and need no credentials for it."""
+"""/v1/store: tells workers and clients which files in the external store for large payloads and
+outputs can be deleted. Nodes never access that store and need no credentials for it."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ DAY_SECONDS = 86_400
 @routes.add(
     "GET",
     "/v1/store",
-    "Say which payloads go to a store, and how files are named",
+    "Show the size from which payloads go to the external store, and how its files are named",
     need=SUBMIT_QUEUE,
 )
 async def get_store(call: Call[None, Query]) -> StoreView:
@@ -51,33 +50,34 @@ async def get_store(call: Call[None, Query]) -> StoreView:
 @routes.add(
     "POST",
     "/v1/store/jobs",
-    "Say which jobs are forgotten, so that their files can go",
+    "Report which jobs the cluster no longer keeps, so that their files can be deleted",
     need=WORK,
     past=True,
     problems=("history_unavailable",),
 )
 async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnswer:
-    """Whoever's they are: a job that somebody has is like one that was never there."""
+    """The check covers all tenants. A job that still exists and an id that was never issued are
+    both left out, so the response reveals nothing about other tenants' jobs."""
     services = call.services
     ids = dict.fromkeys(map(parse_job_id, call.body.job_ids))
     await services.raft.whole()
     if not services.history.is_complete:
         return StoredJobsAnswer(complete=False)
-    # An id that was never given is one of a later time, which this cluster was set back from.
+    # An id that was never issued may come from before this cluster was restored to a backup.
     given = [job_id for job_id in ids if views.is_known(services.raft.state, job_id)]
     gone = _without_live(services, given)
     ended = await services.history.ids.known(gone)
     gone = [job_id for job_id in gone if job_id not in ended]
-    if gone:  # others may keep a record for some minutes or hours longer, and show it
+    if gone:  # Other nodes may keep a job for minutes or hours longer, and still show it.
         request = call.request
         there = await statuses(request, services, request.app[SESSION], [*map(str, gone)])
         gone = [job_id for job_id in gone if str(job_id) not in there]
-    # Meanwhile one may have come back to life.
+    # A job may have been retried in the meantime.
     return StoredJobsAnswer([str(job_id) for job_id in _without_live(services, gone)])
 
 
 def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
-    """Those that are neither live nor on their way from memory to the history."""
+    """Returns the ids of the jobs that are neither in the state nor in the history's memory."""
     state, history = services.raft.state, services.history
     return [i for i in job_ids if views.job(state, i) is None and history.get(i) is None]
 
@@ -85,13 +85,13 @@ def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
 @routes.add(
     "POST",
     "/v1/store/files",
-    "Say which files something refers to that is not over",
+    "Report which files in the external store are still in use",
     need=WORK,
     patience_s=300.0,
     problems=("overloaded",),
 )
 async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
-    """Of files that are not for who asks to judge nothing is said but that they stay."""
+    """Files that the caller may not clean up are always reported as in use."""
     services, files = call.services, call.body.files
     cleans = marks_of(services).cleans
     own = {each for each in files if cleans and each.startswith(cleans)}

@@ -1,8 +1,8 @@
-"""How files in a store say whose they are.
+"""The name prefixes that show which cluster and tenant own a file in the external store.
 
-Clusters may share an address, also one that was restored from a backup of the other, and their jobs
-have the same numbers. So names carry a few digits of the cluster's life, and of the tenant whose
-key the writer had: nobody judges what he does not see all of.
+Several clusters may share a store and have the same job ids, for example after a restore. File
+names therefore start with hashes of the cluster's incarnation and of the writer's tenant. A caller
+may clean up only files for which it can see every reference.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ LIFE_DIGITS, TENANT_DIGITS = 10, 6
 
 
 class Marks(NamedTuple):
-    """`own`: of what is written by who asks. `cleans`: how those begin that he may judge."""
+    """`own` marks the files that the caller writes. `cleans` is the prefix that it may clean up."""
 
     own: str
     cleans: str
 
 
 def marks_of(services: Services) -> Marks:
-    """Both are empty where the cluster's life has no name, as older releases left it."""
+    """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
+    clusters created by older releases."""
     life, tenant = services.raft.consensus.members().life, WHO.get().tenant
     if not is_named(life):
         return Marks("", "")

@@ -1,4 +1,4 @@
-"""The route table as a whole, for the API's own description: it loads every handler."""
+"""The complete route table, for the OpenAPI document. Importing it loads every handler."""
 
 from pathlib import Path
 

@@ -56,11 +56,11 @@ def _more(change: wire.NameChange) -> More:
 
 
 def task_of(call: Call[Any, Any]) -> str:
-    """The task that is meant, as settings name it."""
+    """Returns the task in the URL as its pauses and limits name it, with its tenant if any."""
     given, who, state = call.path("name"), WHO.get(), call.services.raft.state
     tenant, task = who.tenant, given
     if tenant:
-        require_level(state.level, HOLDS, "what is said of the tasks of one tenant needs")
+        require_level(state.level, HOLDS, "pausing and limiting the tasks of one tenant needs")
     elif state.level >= HOLDS:
         tenant, _, task = given.partition(".")
         if not task or tenant not in access_views.tenants(state) or views.has_task(state, given):
@@ -68,19 +68,19 @@ def task_of(call: Call[Any, Any]) -> str:
     else:
         return given
     if len(name := named(tenant, task)) > LABEL_CHARACTERS_MAX:
-        told = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
-        raise refuse("/name", told)
+        message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
+        raise refuse("/name", message)
     return name
 
 
 def task_answer(services: Services, name: str) -> wire.TaskNameView:
     state = services.raft.state
-    said, limit = views.control(state, "task", name), views.limit(state, Subject("task", name))
+    setting, limit = views.control(state, "task", name), views.limit(state, Subject("task", name))
     tenant, _, task = name.rpartition(OF_TENANT)
-    since = time_field(said.paused_ms)
+    since = time_field(setting.paused_ms)
     limits = *limit_texts(limit), *breaker_texts(services, limit)
     return wire.TaskNameView(
-        shown_task(name), bool(said.paused_ms), since, said.note or None, *limits,
+        shown_task(name), bool(setting.paused_ms), since, setting.note or None, *limits,
         default_queue=queue_view(services, tenant, task),
         declared=declared_views(services, tenant, task),
     )  # fmt: skip
@@ -103,7 +103,12 @@ async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
     return Page(*await page_by_name(services, call.query, find, str, answer))
 
 
-@routes.add("GET", "/v1/tasks/{name}", "Show what is said of a task name", need=READ_TENANT)
+@routes.add(
+    "GET",
+    "/v1/tasks/{name}",
+    "Show the pause state, limits and declared options of a task",
+    need=READ_TENANT,
+)
 async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
     return task_answer(call.services, task_of(call))
 
@@ -135,7 +140,7 @@ async def change_task(call: Call[wire.NameChange, Query]) -> wire.TaskNameView:
     subject = Subject("task", name)
     limit_command(
         call.services, subject, call.body, **_more(call.body)
-    )  # refused before anything is changed
+    )  # validates before any change
     await set_control(call.services, "task", name, call.body)
     await set_limit(call.services, subject, call.body, **_more(call.body))
     return task_answer(call.services, name)
@@ -144,7 +149,7 @@ async def change_task(call: Call[wire.NameChange, Query]) -> wire.TaskNameView:
 @routes.add(
     "POST",
     "/v1/tasks/{name}/pause",
-    "Start no more jobs of this name in any queue; what runs goes on",
+    "Pause a task in all queues; running jobs continue",
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
@@ -157,7 +162,7 @@ async def pause_task(call: Call[QueuePauseRequest, Query]) -> wire.TaskNameView:
 @routes.add(
     "POST",
     "/v1/tasks/{name}/resume",
-    "Start jobs of this name again",
+    "Resume a paused task",
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )

@@ -28,7 +28,7 @@ async def test_jobs_are_held_back_and_not_failed(api: Api) -> None:
     assert (held["status"], held["reason"]) == ("pending", "breaker_open")
     why = await api.get(f"/v1/jobs/{ids[2]}/why")
     assert (why["obstacles"][0]["gate"], why["obstacles"][0]["class"]) == ("breaker_open", "passes")
-    assert "what t needs is down since" in why["explanation"]
+    assert "the circuit breaker of t has been open since" in why["explanation"]
     assert why["obstacles"][0]["until"] is not None
     assert [(await api.get(f"/v1/jobs/{i}"))["failures"] for i in ids] == [1, 0, 0, 0]
     closed = await api("POST", "/v1/tasks/t/breaker", {"open": False})

@@ -18,7 +18,8 @@ async def test_a_job_waits_for_its_release_until_somebody_lets_others_take_it(ap
     why = await api.get(f"/v1/jobs/{job}/why")
     assert why["explanation"] == (
         "no worker of release 4f2c yet; those that are there have 3a1b: `quorate jobs change "
-        f"{job} --release any` lets others take it, and after 60 min without one it fails"
+        f"{job} --release any` lets other workers take the job, and after 60 min without such "
+        "a worker it fails"
     )
     changed = await api("PATCH", f"/v1/jobs/{job}", {"release": "any"})
     assert (changed.json["placement"], changed.json["keys"]) == (None, {"customer": "a"})

@@ -30,7 +30,7 @@ async def test_every_obstacle_is_named_with_what_helps(api: Api) -> None:
     assert list(held) == ["queue_paused", "task_limit", "key_limit"]
     assert held["queue_paused"][0] == "operator"
     assert held["queue_paused"][1].endswith(": disk full")
-    assert held["task_limit"] == ("passes", "1 jobs of task t run, and 1 may")
+    assert held["task_limit"] == ("passes", "1 jobs of task t run, and the limit is 1")
     assert held["key_limit"][1].startswith("customer a starts 1/h: the next one at 2")
     ran = await why(api, first)
     assert (ran["status"], ran["obstacles"], ran["position"]) == ("running", [], None)
@@ -72,8 +72,8 @@ async def test_work_for_an_engine_names_the_flag_that_workers_need(api: Api) -> 
     worker = await api.worker(queues=("mail",), tasks=("send_mail",))
     assert (await causes(api, job))["no_worker"] == (
         "operator",
-        "no worker serves queue mail and runs container, which takes the flag --containers of a "
-        f"worker; w{worker.id} (fake) serves queue mail, but has no task container",
+        "no worker serves queue mail and runs container, which needs a worker started with "
+        f"--containers; w{worker.id} (fake) serves queue mail, but has no task container",
     )
 
 
@@ -136,7 +136,8 @@ async def test_a_job_that_began_late_says_what_held_it(api: Api) -> None:
     assert told.startswith("customer a was paused until 2")
     told = await late(("PATCH", task, {"concurrency": 1}), ("PATCH", task, {"concurrency": 20}))
     assert told == (
-        "it waited for a free slot behind others, or for room under a limit: task t 20 at a time"
+        "it waited for a free slot behind other jobs, or for room under a limit: "
+        "task t 20 at a time"
     )
     down, up = {"open": True, "note": "they told us"}, {"open": False}
     told = await late(("POST", f"{task}/breaker", down), ("POST", f"{task}/breaker", up))
@@ -149,7 +150,7 @@ async def test_a_job_that_waited_for_its_worker_says_so(api: Api) -> None:
     api.node.clock.advance(7_000)
     await (worker := await api.worker(queues=("q",))).take()
     told = (await why(api, job_id))["explanation"]
-    assert f"; w{worker.id} (fake) is there since 2" in told
+    assert f"; w{worker.id} (fake) joined only at 2" in told
 
 
 async def estimated_s(api: Api, job_id: str) -> float:

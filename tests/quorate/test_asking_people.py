@@ -98,7 +98,7 @@ async def test_what_cannot_be_asked_is_said_and_not_tried_again(app: Scheduler) 
             ("bytes", "ask for a simpler type"),
             ("lock", "has no form: ask for a bool, int"),
             ("long", "length <= 1000 - at the question"),
-            ("nowhere", "there is no channel 'nowh': make one with `quorate channels set`"),
+            ("nowhere", "there is no channel 'nowh': create a channel with `quorate channels set`"),
         ):
             with pytest.raises(JobFailed, match=why):
                 await (await ask.submit(what)).result(30)
@@ -127,7 +127,7 @@ async def test_people_answer_by_a_link_once(app: Scheduler) -> None:
         link = f"/v1/answers/{secret}"
         ask = app.client.transport.json
         assert (await ask("GET", link))["note"] == "a & b"  # and nothing has changed
-        with pytest.raises(NotFound, match="this link is not whole"):
+        with pytest.raises(NotFound, match="this link is incomplete"):
             await ask("GET", link[:-1])
         assert [view.told > 1 for view in await opened(app)] == [True]
         answered = await ask("POST", link, {"value": True, "name": "Ann"})

@@ -137,7 +137,9 @@ async def test_without_a_store_a_large_payload_is_refused_with_the_cure(
     async with Client(app.nodes) as client:
         with pytest.raises(PayloadTooLarge, match="set QUORATE_LARGE_OUTPUTS"):
             await client.submit("t", LONG)
-    with pytest.raises(PayloadTooLarge, match="let the payload say where"):  # a store is no help
+    with pytest.raises(
+        PayloadTooLarge, match="put its address in the payload"
+    ):  # a store is no help
         await app.client.schedules.create("t", every=60, payload=LONG)
     # Nobody would look for the secret in a file.
     with pytest.raises(PayloadTooLarge):

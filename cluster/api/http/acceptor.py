@@ -1,7 +1,7 @@
-"""Where connections come in: each starts as a fast one and stays that while it can.
+"""Accepts client connections and handles the requests of fast connections.
 
-The acceptor submits what a fast connection has read and renders the answer, from the same parts as
-`jobs.submit_job`. Whatever it does not want to judge goes to the ordinary server.
+The acceptor submits the jobs that a fast connection has read, and builds the response from the same
+parts as `jobs.submit_job`. It passes every unusual request to the ordinary server (aiohttp).
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ Outcome = Submitted | Rejected
 
 
 class Acceptor:
-    """Listens. `server` gets the connections that ask for more than to submit jobs."""
+    """The API's listener. Requests other than simple submissions and waits go to `server`."""
 
-    body_bytes_max = 256 << 10  # larger ones are read better piece by piece
+    body_bytes_max = 256 << 10  # The ordinary server reads larger bodies in chunks.
 
     def __init__(
         self, services: Services, server: web.Server, submissions: Submissions | None = None
     ) -> None:
-        """`submissions`: as the server counts them."""
+        """`submissions` is the per-tenant rate limiter, shared with the ordinary server."""
         self._services = services
         self._server = server
         self._keyring = Keyring.of(services)
@@ -87,13 +87,13 @@ class Acceptor:
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
         self._late: set[asyncio.Task[None]] = set()
-        self.port = 0  # that it was given, where any would do
+        self.port = 0  # the bound port, known after `open`
         self.submitted_total = 0
         self._malformed = Malformed()
         services.metrics.add_gauges(lambda: {"quorate_http_malformed": self._malformed.total})
 
     async def open(self, host: str, port: int, tls: ServerCertificate | None = None) -> None:
-        """Raises OSError."""
+        """Starts listening. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         self._listener = await loop.create_server(
             self._new_connection,
@@ -107,14 +107,17 @@ class Acceptor:
 
     def _new_connection(self) -> NewConnection:
         connection = FastConnection(self, self._fast_connections)
-        return NewConnection(self._services.vitals, connection, self._crowded, self.pass_on)
+        return NewConnection(
+            self._services.vitals, connection, self._connections_full, self.pass_on
+        )
 
-    def _crowded(self) -> bytes:
+    def _connections_full(self) -> bytes:
         reason = self._services.vitals.files.sentence()
         return self._problem(ProblemError("connections_full", f"{reason}: try another node"))
 
     async def close(self, timeout_s: float) -> None:
-        """No connection comes in any more, and fast ones end when they have answered."""
+        """Stops accepting connections, and waits up to `timeout_s` for fast connections to
+        finish."""
         if self._listener is not None:
             self._listener.close()
         self._fast_connections.close()
@@ -163,7 +166,7 @@ class Acceptor:
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             few = read_few(head, body, now_ms, services.settings, needs_given=declared)
         except Exception:
-            return False  # the ordinary server runs into it again, and says what it is
+            return False  # The ordinary server hits the same error and reports it.
         return few is not None and self._submit(who, few, reply)
 
     def wait(self, request: Wait, reply: Reply) -> bool:
@@ -180,7 +183,8 @@ class Acceptor:
         one: tuple[JobGroup, Sequence[Quota]],
         reply: Reply,
     ) -> bool:
-        """`_submit` for the job of a plan. If it raises or returns False, nothing was done."""
+        """Submits one job from a cached plan. If it raises or returns False, nothing was
+        submitted."""
         services, (group, quotas) = self._services, one
         if not self._origins.answers_to(head.host) or problem_with(services, group.spec.queue, 1):
             return False
@@ -226,7 +230,8 @@ class Acceptor:
                 return False
             future = submit_few(self._services, few)
         except Exception:
-            return False  # nothing was done: the ordinary server refuses it, or waits for room
+            # Nothing was submitted. The ordinary server rejects it or waits for quota.
+            return False
         self._submissions.book(who, few.size)
         self.submitted_total += 1
         future.add_done_callback(partial(self._done, who, few.head, reply))
@@ -237,7 +242,9 @@ class Acceptor:
     ) -> None:
         error = future.exception()
         if isinstance(error, NotLeader):
-            self._leave(who, head, reply)  # nothing was done; whoever leads now may
+            self._pass_to_server(
+                who, head, reply
+            )  # Nothing was applied, so the new leader can take it.
         elif error is not None:
             reply(self._failed(error, head.path))
         else:
@@ -247,13 +254,15 @@ class Acceptor:
             elif head.path == LONE:
                 self._created(reply, result.first)
             elif result.replayed:
-                self._leave(who, head, reply)  # which finds out what was accepted then
+                self._pass_to_server(
+                    who, head, reply
+                )  # It looks up what was accepted the first time.
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
                 reply(plain(201, {**JSON_HEADERS, **headers}, self._signature(), body))
 
-    def _leave(self, who: Principal, head: Head, reply: Reply) -> None:
-        """To the ordinary server, which counts the request as well."""
+    def _pass_to_server(self, who: Principal, head: Head, reply: Reply) -> None:
+        """Passes a request to the ordinary server and undoes its count, as it is counted again."""
         self._submissions.take_back(who, head.length)
         reply(None)
 
@@ -267,10 +276,10 @@ class Acceptor:
         reply(self._render(job_id, encode_json(found)))
 
     async def _created_late(self, reply: Reply, job_id: int) -> None:
-        """It has ended already, so its history must be asked."""
+        """Responds for a job that has already ended and must be read from the history."""
         try:
             reply(self._render(job_id, encode_json(await answer_of(self._services, job_id))))
-        except (NotHereError, HistoryError):  # the job is accepted, whatever is known of it
+        except (NotHereError, HistoryError):  # The job was accepted, even if it cannot be shown.
             reply(self._failed(outcome_unknown()))
         except Exception as error:
             reply(self._failed(error))
@@ -284,7 +293,9 @@ class Acceptor:
         problem = problem_of(error)
         if problem is None:
             log.error("POST %s failed", path, exc_info=error)
-            problem = ProblemError("internal", "the node failed to answer; see its log")
+            problem = ProblemError(
+                "internal", "an internal error kept the node from answering; see the node's log"
+            )
         return self._problem(problem, path)
 
     def _problem(self, problem: ProblemError, path: str = LONE) -> bytes:

@@ -1,7 +1,7 @@
-"""Ends what is done for a client alone when that client leaves.
+"""Cancels waiting requests when their client disconnects.
 
-By itself the server goes on with a request whose answer nobody will hear. That is right for what
-changes something; whoever only waits would wait for nobody, here and at the leader.
+By default the server finishes a request even if the client is gone. That is right for writes, but a
+long poll would keep waiting for nobody, on this node and on the leader.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ _WHEN_LEFT: web.RequestKey[list[Callable[[], object]]] = web.RequestKey("when_le
 
 
 class ClientLeftError(ConnectionError):
-    """Nobody is there to hear the answer."""
+    """The client disconnected before the response was sent."""
 
 
 def when_left(request: web.Request, call: Callable[[], object]) -> None:
-    """`call()` is called when the client leaves before it has its answer."""
+    """Registers a callback that runs if the client disconnects before it has its response."""
     request.setdefault(_WHEN_LEFT, []).append(call)
 
 
 def tell_left(request: web.BaseRequest) -> None:
-    """The connection of a request under way is closed."""
+    """Runs the request's disconnect callbacks."""
     for call in request.get(_WHEN_LEFT, ()):
         call()
 
 
 @asynccontextmanager
 async def while_connected(request: web.Request) -> AsyncIterator[None]:
-    """Ends what is awaited inside when the client leaves, with ClientLeftError."""
+    """Interrupts the enclosed block with ClientLeftError when the client disconnects."""
     if request.transport is None:
         raise ClientLeftError
     limit = asyncio.timeout(None)

@@ -1,7 +1,7 @@
-"""Bodies to typed values, strictly, and their errors to JSON pointers.
+"""Decodes request bodies strictly into typed values, and reports errors with JSON pointers.
 
-JSON is decoded once, in C, into the type of the route; payloads are cut out raw and never parsed.
-MessagePack becomes JSON text first, so that everything behind knows one form of a payload.
+JSON is decoded once, in C, into the route's type. Payloads are kept as raw text and never parsed.
+MessagePack is converted to JSON first, so the rest of the node handles only one payload format.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ _NAMED = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$"
 
 _POINTED = re.compile(r"Expected `.*\bint\b.*`, got `float`$")
 _NUMBER = re.compile(rb"-?\d{1,19}(?:\.\d{1,99})?(?:[eE][+-]?\d\d?)?")
-START_BYTES = 24  # tell a sender what was sent
-TOLD_CHARACTERS = 4_000  # of either end of an error that quotes the body
-ITEMS_AT_ONCE = 30_000  # are decoded in some ms, whatever they are
-WHOLE_PLACES_MIN = 20  # that are mended in any body; each costs reading it once more
-WHOLE_BYTES_MAX = 4 << 20  # of reading for more of them
+START_BYTES = 24  # how much of a non-JSON body an error quotes
+TOLD_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
+ITEMS_AT_ONCE = 30_000  # Any this many items decode in a few ms.
+WHOLE_PLACES_MIN = 20  # Fixes of `3.0` to `3` allowed in any body. Each one decodes it again.
+WHOLE_BYTES_MAX = 4 << 20  # the total bytes that further fixes may decode
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 _list_of = msgspec.json.Decoder(list[Raw]).decode
@@ -63,15 +63,16 @@ def media_type(content_type: str | None) -> str:
 
 
 def escape(step: str) -> str:
-    """One step of a JSON pointer (RFC 6901)."""
+    """Escapes one segment of a JSON pointer (RFC 6901)."""
     return step.replace("~", "~0").replace("/", "~1")
 
 
 def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, str]:
-    """`(pointer, sentence)` of a validation error; of a known kind it says what would be right.
+    """Returns the JSON pointer and the message for a validation error. If the expected type `kind`
+    is given, the message also says what would be valid.
 
-    msgspec puts the place at the end (``- at `$.a[0].b` ``) but for unknown and missing fields
-    names only their parent: those get their own name appended.
+    msgspec appends the path (``- at `$.a[0].b` ``). For an unknown or missing field it names only
+    the parent, so the field's own name is added here.
     """
     text, steps = _place(error)
     named = _NAMED.search(text)
@@ -93,7 +94,7 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
 
 
 def _place(error: msgspec.ValidationError) -> tuple[str, list[str]]:
-    """What is wrong, and the steps to where."""
+    """Splits a validation error into its message and its path segments."""
     text = _shortened(str(error))
     match = _AT.search(text)
     if match is None:
@@ -102,19 +103,19 @@ def _place(error: msgspec.ValidationError) -> tuple[str, list[str]]:
 
 
 def _shortened(text: str) -> str:
-    """Without the middle of a name that nobody wants to read, and that takes long to look through;
-    the place stands at the end."""
+    """Cuts the middle out of a very long error message. The path at its end is kept."""
     if len(text) <= 2 * TOLD_CHARACTERS:
         return text
     return f"{text[:TOLD_CHARACTERS]}...{text[-TOLD_CHARACTERS:]}"
 
 
 def decode_whole(decode: Callable[[bytes], T], raw: bytes, error: msgspec.ValidationError) -> T:
-    """What was refused with `error`, once more with whole numbers written as such.
+    """Retries a decode that failed with `error`, with numbers such as `3.0` rewritten as `3`.
 
-    JSON has one kind of number, and some languages write each with a point, which the decoder does
-    not take for an integer. Payloads stay as they came. Raises msgspec.ValidationError, or another
-    DecodeError where a mistake comes later that makes it no JSON at all."""
+    Some languages write every number with a decimal point, which msgspec rejects for an integer
+    field. Payloads are not changed. Raises msgspec.ValidationError, or another DecodeError if the
+    text later turns out not to be JSON.
+    """
     sent, raw = raw, raw.strip()
     try:
         for _ in range(max(WHOLE_PLACES_MIN, WHOLE_BYTES_MAX // max(len(raw), 1_000))):
@@ -133,15 +134,15 @@ def decode_whole(decode: Callable[[bytes], T], raw: bytes, error: msgspec.Valida
     except msgspec.ValidationError:
         raise
     except msgspec.DecodeError:
-        msgspec.json.decode(sent)  # tells the place in what was sent, not in a part of it
+        msgspec.json.decode(sent)  # reports the error's position in the original body
         raise
     finally:
-        del error  # it would hold this frame, and with it the body, which holds the error
+        del error  # breaks a reference cycle that would keep the body in memory
 
 
 def _without_point(raw: bytes, steps: Sequence[str]) -> bytes:
-    """The same text with `3` for `3.0` at a place, and at the like ones of all items of a list, or
-    of an object whose names are the user's ("...")."""
+    """Rewrites `3.0` as `3` at the path `steps`. The path applies to every item of a list, and the
+    segment "..." applies to every value of a mapping."""
     if not steps:
         value = float(raw) if _NUMBER.fullmatch(raw) else 0.5
         return b"%d" % int(value) if value.is_integer() else raw
@@ -169,25 +170,27 @@ def invalid(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
 
 
 def sent_back(problem: ProblemError, raw: bytes, kind: Any, answer: Any) -> ProblemError:
-    """Who changes what a GET has answered, and sends all of it, is told at once what to leave out:
-    one name after the other would look as if the next one was wrong as well."""
+    """Improves the error for a client that sent a GET response back as an update. The new error
+    lists all read-only fields at once, instead of one per attempt."""
     if "there is no field" not in problem.detail or len(raw) > PIECE_BYTES:
         return problem
     with suppress(msgspec.DecodeError, ProblemError):
         names = only_answered(kind, answer, _fields_of(as_utf8(raw, None)))
         if problem.pointer in [_pointer([name]) for name in names]:
-            told = f"leave out what only answers have: {', '.join(names)}"
-            return ProblemError(problem.code, told, pointer=problem.pointer)
+            message = f"leave out these read-only fields: {', '.join(names)}"
+            return ProblemError(problem.code, message, pointer=problem.pointer)
     return problem
 
 
 def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
-    """The problem of a body that is no JSON."""
+    """Builds the error for a body that is not valid JSON."""
     start = raw.lstrip()[:START_BYTES].decode(errors="replace")
     if not start:
         return ProblemError("invalid_json", "the body is empty")
     if start[0] not in "{[":  # a form, YAML, CSV ...
-        return ProblemError("invalid_json", f"this is no JSON, it begins with {start!r}: send JSON")
+        return ProblemError(
+            "invalid_json", f"this is not JSON, it begins with {start!r}: send JSON"
+        )
     steps = find_half(raw)
     if steps is None:
         return ProblemError("invalid_json", str(error))
@@ -195,9 +198,9 @@ def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
 
 
 def as_utf8(raw: bytes, content_type: str | None) -> bytes:
-    """The text of a body as JSON is decoded here: in UTF-8, without a byte-order mark. Checked, as
-    the decoder skips payloads. Raises ProblemError that names the place."""
-    if 0 not in raw[:2]:  # as in UTF-16, beside an ASCII character
+    """Returns the body as UTF-8 without a byte-order mark. It validates the encoding, because the
+    decoder skips payloads. Raises ProblemError with the position of an invalid byte."""
+    if 0 not in raw[:2]:  # ASCII in UTF-16 has a zero byte.
         if raw.isascii():
             return raw
         if not raw.startswith(BOM_UTF8):
@@ -212,11 +215,11 @@ def as_utf8(raw: bytes, content_type: str | None) -> bytes:
 
 
 class BodyDecoder(Generic[T]):
-    """Decodes request bodies into one type, and judges them by its rules. Raises ProblemError:
-    invalid_json or validation."""
+    """Decodes request bodies into one type and checks that type's validation rules. Raises
+    ProblemError with the code invalid_json or validation."""
 
     def __init__(self, kind: type[T], optional: bool, becomes: Any = None) -> None:
-        """`becomes` is the type whose fields these are, where `kind` does not name them."""
+        """`becomes` is the type that defines the fields, if `kind` itself does not."""
         self._kind = kind
         self._becomes: Any = becomes or kind
         self._decode = msgspec.json.Decoder(kind).decode
@@ -225,7 +228,7 @@ class BodyDecoder(Generic[T]):
         self._has_slow_rules = hasattr(kind, "HAS_SLOW_RULES")
 
     async def read(self, raw: bytes, content_type: str | None, clock: Clock) -> T:
-        """As `decode`; others run in between where that takes long."""
+        """Decodes like `decode`, but lets other tasks run while a large body is processed."""
         if len(raw) <= PIECE_BYTES:
             return self.decode(raw, content_type)
         slices = Slices(clock)
@@ -238,21 +241,21 @@ class BodyDecoder(Generic[T]):
         if self._has_slow_rules:
             return await asyncio.to_thread(self.decode_json, raw)
         body = self.decode_json(raw)
-        await asyncio.sleep(0)  # what is made of so much takes long enough by itself
+        await asyncio.sleep(0)  # Yield, because handling such a large body is slow too.
         return body
 
     def _count(self, raw: bytes) -> Steps[None]:
-        """Refuses what the decoder would refuse as well, but after it has made all the items."""
+        """Rejects a body with too many items before the decoder allocates them all."""
         most = most_items(self._becomes)
         if not most or raw.count(b",") < ITEMS_AT_ONCE:
             return
         name = yield from crowded_field(raw, most)
         if name:
-            told = f"this takes at most {most[name]:,} items"
-            raise ProblemError("validation", told, pointer=_pointer([name]))
+            message = f"this takes at most {most[name]:,} items"
+            raise ProblemError("validation", message, pointer=_pointer([name]))
         if name is not None:
-            told = f"a request has at most {FIELDS_MAX:,} fields"
-            raise ProblemError("validation", told, pointer="")
+            message = f"a request has at most {FIELDS_MAX:,} fields"
+            raise ProblemError("validation", message, pointer="")
 
     def decode(self, raw: bytes, content_type: str | None) -> T:
         if not raw:
@@ -280,19 +283,21 @@ class BodyDecoder(Generic[T]):
             except msgspec.ValidationError as error:
                 return decode_whole(self._decode, raw, error)
         except msgspec.ValidationError as final:
-            raise self._with_place_for_many(invalid(final, self._kind), raw) from None
+            raise self._with_hint(invalid(final, self._kind), raw) from None
         except msgspec.DecodeError as error:
-            raise self._with_place_for_many(unreadable(error, raw), raw) from None
+            raise self._with_hint(unreadable(error, raw), raw) from None
         except RecursionError:
             raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
 
-    def _with_place_for_many(self, problem: ProblemError, raw: bytes) -> ProblemError:
-        """Who sent several values where one is taken is told where they go."""
+    def _with_hint(self, problem: ProblemError, raw: bytes) -> ProblemError:
+        """Adds a hint to the error if the client sent several values where one is expected, or a
+        stringified JavaScript object."""
         if raw.startswith(b"[object "):
-            told = (
-                "this is no JSON but what JavaScript makes of an object: send JSON.stringify of it"
+            message = (
+                "this is not JSON but a JavaScript object converted to a string: encode "
+                "it with JSON.stringify"
             )
-            return ProblemError("invalid_json", told)
+            return ProblemError("invalid_json", message)
         many = getattr(self._kind, "TAKES_MANY", "")
         is_list = problem.pointer == "" and raw.lstrip()[:1] == b"["
         if not many or not (is_list or "trailing characters" in problem.detail):

@@ -1,6 +1,5 @@
-"""A connection of the ordinary server, with what aiohttp leaves open: how long a client may be
-silent in the middle of a request, and what becomes of bytes that are no HTTP.
-"""
+"""Extends aiohttp's connection with timeouts for stalled clients and with handling of malformed
+HTTP."""
 
 from __future__ import annotations
 
@@ -18,31 +17,35 @@ from cluster.api.http.plain import HEAD_BYTES_MAX, HEAD_END, body_length
 
 log = logging.getLogger("quorate.api")
 
-KEEP_ALIVE_S = 3_630.0  # longer than proxies keep a connection: the one who asks has to close it
-UNREAD_S = 300.0  # with an answer of which nothing is read; noticed like the next one
-SILENT_S = 30.0  # with half a request sent; it is noticed after twice as long at the latest
+KEEP_ALIVE_S = 3_630.0  # longer than the idle timeout of proxies, so the client closes first
+UNREAD_S = 300.0  # timeout for a client that reads nothing; detected within twice this time
+SILENT_S = 30.0  # timeout for a half-sent request; detected within twice this time
 
 HANDLER_ARGS: dict[str, Any] = {
     "access_log": None,
-    # A body is never unpacked: some hundred KiB would become GiB on the loop that also leads.
+    # Never decompress: a few hundred KiB could expand to GiB on the leader's event loop.
     "auto_decompress": False,
     "keepalive_timeout": KEEP_ALIVE_S,
 }
 
 
 class Malformed:
-    """Requests that are none. Each kind is told once: a probe comes every few seconds."""
+    """Counts malformed requests. Each kind is logged once, as probes arrive every few seconds."""
 
     def __init__(self) -> None:
         self.total = 0
-        self._told: set[type] = set()
+        self._logged: set[type] = set()
 
     def met(self, sender: str | None, error: HttpProcessingError | UnicodeError) -> None:
         self.total += 1
-        if type(error) not in self._told:
-            self._told.add(type(error))
-            message = error.message if isinstance(error, HttpProcessingError) else "no UTF-8"
-            what = message.partition("\n")[0].partition(":")[0]  # not what was sent
+        if type(error) not in self._logged:
+            self._logged.add(type(error))
+            message = (
+                error.message
+                if isinstance(error, HttpProcessingError)
+                else "the request is not valid UTF-8"
+            )
+            what = message.partition("\n")[0].partition(":")[0]  # omits the client's bytes
             log.warning(
                 "a request from %s was refused: %.100s; others like it are only counted, in "
                 "quorate_http_malformed",
@@ -51,21 +54,28 @@ class Malformed:
 
 
 class Shortcut(Protocol):
-    """A shorter way for some requests."""
+    """A fast path that can take over a connection for certain requests."""
 
     def suits(self, received: bytes) -> bool:
-        """Whether this is the beginning of one of them."""
+        """Returns whether these bytes start a request that the fast path can serve."""
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
         """Serve the connection from this request on."""
 
 
 class Connection(web.RequestHandler):
-    """Closes itself when the rest of a request does not come, or an answer is not read. Between two
-    requests it gives way to the `shortcut` if the next one suits that."""
+    """An aiohttp connection that closes if a request stalls or a response is not read. Between
+    requests, it hands the socket to `shortcut` if that can serve the next request."""
 
     __slots__ = (
-        *("_left_bytes", "_malformed", "_patience", "_shortcut", "_unread_bytes", "_unread_look"),
+        *(
+            "_left_bytes",
+            "_malformed",
+            "_stall_timer",
+            "_shortcut",
+            "_unread_bytes",
+            "_unread_timer",
+        ),
         *("_stays_for", "_was_heard"),
     )
 
@@ -81,29 +91,29 @@ class Connection(web.RequestHandler):
         self._malformed = malformed
         self._shortcut = shortcut
         self._stays_for = stays_for
-        self._left_bytes = -1  # of the request that came last; -1 before the first
-        self._was_heard = False  # since somebody looked last
-        self._patience: asyncio.TimerHandle | None = None  # none after a silence between requests
-        self._unread_bytes = sys.maxsize  # when somebody looked last, if it was not all read since
-        self._unread_look: asyncio.TimerHandle | None = None  # while the client reads too slowly
+        self._left_bytes = -1  # unread bytes of the latest request; -1 before the first
+        self._was_heard = False  # whether data arrived since the last check
+        self._stall_timer: asyncio.TimerHandle | None = None  # None while idle between requests
+        self._unread_bytes = sys.maxsize  # the write buffer's size at the last check
+        self._unread_timer: asyncio.TimerHandle | None = None  # set while the client is slow
 
     def data_received(self, data: bytes) -> None:
-        # aiohttp comes without any when it goes on with what it has.
-        if data and self._shortcut is not None and self._gives_way(self._shortcut, data):
+        # aiohttp passes empty data when it resumes parsing its buffer.
+        if data and self._shortcut is not None and self._hands_over(self._shortcut, data):
             return
         super().data_received(data)
         self._was_heard = True
-        if self._patience is None and not self._upgraded:
-            self._patience = self._loop.call_later(SILENT_S, self._look)
+        if self._stall_timer is None and not self._upgraded:
+            self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
 
-    def _gives_way(self, shortcut: Shortcut, data: bytes) -> bool:
+    def _hands_over(self, shortcut: Shortcut, data: bytes) -> bool:
         left_bytes = self._left_bytes
         waits = self._waiter is not None and not (self._messages or self._close)
         suits = left_bytes == 0 and waits and self._current_request is None and shortcut.suits(data)
         if suits and self._stays_for:
             self._stays_for -= 1
         elif suits:
-            transport, self.transport = self.transport, None  # so that it stays open
+            transport, self.transport = self.transport, None  # keeps the socket open
             self.connection_lost(None)
             assert transport is not None
             shortcut.take_over(transport, data)
@@ -113,65 +123,65 @@ class Connection(web.RequestHandler):
             length = body_length(data[:end]) if end > 0 else None
             left_bytes = -1 if length is None else end + len(HEAD_END) + length
         self._left_bytes = left_bytes - len(data)
-        if self._left_bytes < 0:  # where the next request begins is not known any more
+        if self._left_bytes < 0:  # The start of the next request is no longer known.
             self._shortcut = None
         return False
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-        if self._unread_look is not None:
-            self._unread_look.cancel()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
         request = self._current_request
         super().connection_lost(exc)
         if request is not None:
             tell_left(request)
 
     def pause_writing(self) -> None:
-        """What was written is not read as fast. It waits in memory, but not for ever."""
+        """Starts the timeout for a client that reads too slowly, so its buffer is freed."""
         super().pause_writing()
-        if self._unread_look is None and not self._upgraded:  # a worker has its outbox for this
-            self._unread_look = self._loop.call_later(UNREAD_S, self._look_at_unread)
+        if self._unread_timer is None and not self._upgraded:  # `FrameQueue` does this for workers.
+            self._unread_timer = self._loop.call_later(UNREAD_S, self._check_unread)
 
     def resume_writing(self) -> None:
         self._unread_bytes = sys.maxsize
         super().resume_writing()
 
-    def _look_at_unread(self) -> None:
-        self._unread_look = None
+    def _check_unread(self) -> None:
+        self._unread_timer = None
         if self.transport is None or not self._paused:
             return
         before, self._unread_bytes = self._unread_bytes, self.transport.get_write_buffer_size()
         if self._unread_bytes >= before:
             self.transport.abort()
         else:
-            self._unread_look = self._loop.call_later(UNREAD_S, self._look_at_unread)
+            self._unread_timer = self._loop.call_later(UNREAD_S, self._check_unread)
 
-    def _look(self) -> None:
-        self._patience = None
+    def _check_stalled(self) -> None:
+        self._stall_timer = None
         if self._upgraded:
             return
-        is_held = self._reading_paused or self._buffer_paused  # by this node, which has enough
+        is_held = self._reading_paused or self._buffer_paused  # This node paused reading.
         if self._was_heard or is_held or self._owes_answer():
             self._was_heard = False
-            self._patience = self._loop.call_later(SILENT_S, self._look)
+            self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
         elif self._is_amid_request():
             self.force_close()
 
     def _owes_answer(self) -> bool:
-        """Whether it is this node's turn: what came behind a whole request can wait as long."""
+        """Returns whether a complete request awaits its response, so the client is not at fault."""
         request = self._current_request
         return bool(self._messages) or (request is not None and request.content.is_eof())
 
     def _is_amid_request(self) -> bool:
-        """Whether the client owes the rest of a request. Only the parser knows where the last one
-        ended; it is asked as if the client had left, which spoils nothing between two requests. If
-        it was amid one, it can read no further."""
+        """Returns whether the client has sent only part of a request. It feeds EOF to the
+        parser, which is harmless between requests. In the middle of a request, the parser
+        becomes unusable."""
         if self._parser is None:
             return False
         try:
             return self._parser.feed_eof() is not None
-        except Exception:  # it names what is missing
+        except Exception:  # The parser reports the missing part.
             return True
 
     def handle_error(
@@ -181,11 +191,11 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        # aiohttp itself cites a header that it does not like, and fails if that has no letters.
+        # aiohttp quotes an invalid header in its error, and raises UnicodeError for some bytes.
         if not isinstance(exc, (HttpProcessingError, UnicodeError)):
             return super().handle_error(request, status, exc, message)
         self._malformed.met(request.remote, exc)
-        detail = (message or "these bytes are no request").strip()
+        detail = (message or "these bytes are not a valid HTTP request").strip()
         answer = ProblemError("bad_request", detail).response(request)
         answer.force_close()
         return answer

@@ -1,7 +1,7 @@
-"""What a node without file descriptors says to new connections, while it can still say anything.
+"""Rejects new connections with an HTTP error when the node is almost out of file descriptors.
 
-Whoever is connected already is served as ever, and the last descriptors are left to journal,
-snapshots, other nodes and to whoever looks what is wrong.
+Existing connections are served as usual. The last descriptors are reserved for the journal,
+snapshots, other nodes and diagnostic requests.
 """
 
 from __future__ import annotations
@@ -10,21 +10,27 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol, cast
 
-LOOKING = (b"GET /metrics", b"GET /livez", b"GET /readyz", b"GET /v1/debug", b"GET /v1/cluster")
+DIAGNOSTIC_REQUESTS = (
+    b"GET /metrics",
+    b"GET /livez",
+    b"GET /readyz",
+    b"GET /v1/debug",
+    b"GET /v1/cluster",
+)
 PATIENCE_S = 5.0
 
 PassOn = Callable[[asyncio.Transport, bytes], None]
 
 
 class Files(Protocol):
-    """What knows how many descriptors there are."""
+    """Tracks how many file descriptors are in use."""
 
     def opened(self, number: int) -> bool:
-        """A connection got this descriptor; False when there are too few left for it."""
+        """Records that a connection got this descriptor. Returns False if too few are left."""
 
 
 class NewConnection(asyncio.Protocol):
-    """The first to see a connection: lets it into `inside`, or has it told why not."""
+    """The first protocol of every connection. It switches to `inside`, or to a rejection."""
 
     def __init__(
         self, files: Files, inside: asyncio.Protocol, refusal: Callable[[], bytes], pass_on: PassOn
@@ -45,7 +51,8 @@ class NewConnection(asyncio.Protocol):
 
 
 class _Refused(asyncio.Protocol):
-    """Waits for the request, as an answer before it would be taken for a broken connection."""
+    """Rejects a connection after its request arrives. An earlier response would look like a broken
+    connection to the client. Diagnostic requests are still served."""
 
     def __init__(self, refusal: Callable[[], bytes], pass_on: PassOn) -> None:
         self._refusal = refusal
@@ -54,17 +61,17 @@ class _Refused(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._patience = asyncio.get_running_loop().call_later(PATIENCE_S, transport.close)
+        self._timer = asyncio.get_running_loop().call_later(PATIENCE_S, transport.close)
 
     def data_received(self, data: bytes) -> None:
-        self._patience.cancel()
+        self._timer.cancel()
         transport = self._transport
         assert transport is not None
-        if data.startswith(LOOKING):
+        if data.startswith(DIAGNOSTIC_REQUESTS):
             self._pass_on(transport, data)
         elif not transport.is_closing():
             transport.write(self._refusal())
             transport.close()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._patience.cancel()
+        self._timer.cancel()

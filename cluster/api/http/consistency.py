@@ -1,9 +1,11 @@
-"""How fresh an answer is: the three levels of reads, and the one of writes. See
-docs/use/http.md.
+"""Enforces the consistency of reads and writes. See docs/use/http.md.
 
-stale: by the asked node from what it has. leader: by whoever believes to lead, from what it has
-applied. linearizable: by the asked node, once a majority has confirmed how far it must have come.
-Writes are answered by the leader, and by none that was replaced and has not noticed.
+* stale: the receiving node answers from its own state.
+* leader: the node that believes it is the leader answers from the state that it has applied.
+* linearizable: the receiving node answers once it has applied a read index that a majority
+  confirmed.
+
+Only the leader answers a write, and never a deposed leader that has not noticed its replacement.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ LEVELS = ("stale", "leader", "linearizable")
 
 T = TypeVar("T")
 
-# What a client can do differs: another node may help, or nothing but waiting.
+# The code tells the client whether to try another node or to wait.
 _CODES = {
     ReadFailure.BEHIND: "not_ready",
     ReadFailure.STOPPED: "not_ready",
@@ -44,7 +46,8 @@ def _problem(error: ReadError, detail: str) -> ProblemError:
 
 
 async def prove(proof: LeadershipProof) -> None:
-    """Raises NotLeader, and like `confirm` when nobody tells."""
+    """Confirms that this node is the leader. Raises NotLeader if it is not, or the errors of
+    `confirm` if no majority responds."""
     try:
         await proof.confirm()
     except ReadError as error:
@@ -53,15 +56,16 @@ async def prove(proof: LeadershipProof) -> None:
 
 
 async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) -> T:
-    """What `answer` returns or refuses, kept back until it is proven that this node led.
+    """Runs `answer` and withholds its result or error until this node's leadership is confirmed.
 
-    Raises NotLeader instead when another one did: nothing was applied, and that one is to be asked.
+    Raises NotLeader if another node leads. Nothing was applied then, and the request can be
+    forwarded.
     """
     try:
         answered = await answer()
     except Exception as error:
         problem = problem_of(error)
-        # From 500 on a refusal tells of this node or of the moment, not of the state.
+        # A 5xx error says nothing about the replicated state, so it needs no confirmation.
         if problem is not None and KINDS[problem.code].status < 500:
             await prove(proof)
         raise

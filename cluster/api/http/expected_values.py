@@ -1,7 +1,8 @@
-"""What may stand at a place of a request, read from the schema that the OpenAPI document shows.
+"""Builds hints for validation errors, such as allowed values and similar field names, from the JSON
+Schema of a request.
 
-Asked once a request was refused, or is very large. Answers are kept, because a batch may repeat one
-mistake ten thousand times.
+It is used only for invalid or very large requests. Results are cached, because a batch may repeat
+one mistake ten thousand times. `steps` is always the path to a value in the request.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import msgspec
 
 from cluster.settings.layers import did_you_mean
 
-PARTS_MAX = 6  # of an object that are told
-WORD_CHARACTERS_MAX = 32  # longer ones resemble no field, and would take long to compare
+PARTS_MAX = 6  # the most fields of an object that a hint lists
+WORD_CHARACTERS_MAX = 32  # Longer names resemble no field and are slow to compare.
 
-# What people write who come from other queues, in lower case without _: the first that there is.
-BROUGHT = {
+# Option names from other job queues (lower case, without `_`), mapped to our fields. The first
+# field that the request type has is suggested.
+FOREIGN_NAMES = {
     "args": ("payload",),
     "attempts": ("max_retries",),
     "backoff": ("retry",),
@@ -45,7 +47,7 @@ REMARKS = {"attempts": FIRST, "maxattempts": FIRST}
 
 @functools.lru_cache(maxsize=256)
 def choices(kind: Any, steps: tuple[str, ...]) -> str:
-    """The values that a place takes."""
+    """Returns the allowed values at this path, as text."""
     texts: list[str] = []
     for place in _places(kind, steps):
         texts.extend(text for text in place.get("enum", ()) if text)
@@ -56,7 +58,7 @@ def choices(kind: Any, steps: tuple[str, ...]) -> str:
 
 @functools.cache
 def most_items(kind: Any) -> Mapping[str, int]:
-    """How many items each field of a type may have, where it says so."""
+    """Returns the maximum number of items for each field of `kind` that has such a limit."""
     found, info = dict[str, int](), msgspec.inspect.type_info(kind)
     for field in info.fields if isinstance(info, msgspec.inspect.StructType) else ():
         whole = field.type
@@ -69,7 +71,7 @@ def most_items(kind: Any) -> Mapping[str, int]:
 
 @functools.lru_cache(maxsize=256)
 def rule(kind: Any, steps: tuple[str, ...]) -> str:
-    """In words, what the pattern of a place says."""
+    """Returns the description of the pattern that the value at this path must match."""
     return " ".join(
         each.get("description", each["pattern"])
         for place in _places(kind, steps)
@@ -79,19 +81,19 @@ def rule(kind: Any, steps: tuple[str, ...]) -> str:
 
 
 def similar_field(kind: Any, steps: tuple[str, ...]) -> str:
-    """`: did you mean ...?` for a field that there is not; empty without a guess."""
-    # Asked before the cache is, which would keep names as long as a body.
+    """Returns a `: did you mean ...?` hint for an unknown field, or "" if nothing is similar."""
+    # The length is checked first, so that the cache never holds huge names.
     return "" if len(steps[-1]) > WORD_CHARACTERS_MAX else _similar_field(kind, steps)
 
 
 def parts_of(kind: Any, steps: tuple[str, ...]) -> str:
-    """`: write one with ...`: what an object at this place has; empty for one with many fields."""
+    """Returns a hint that lists the fields of the object at this path, or "" if it has many."""
     names = _fields(kind, steps)
     return f": write one with {', '.join(names)}" if 0 < len(names) <= PARTS_MAX else ""
 
 
 def only_answered(kind: Any, answer: Any, names: Container[str]) -> list[str]:
-    """Those that a request cannot have, and its answer has."""
+    """Returns those of `names` that are fields of the response type but not of the request type."""
     taken = _fields(kind, ())
     return [name for name in _fields(answer, ()) if name in names and name not in taken]
 
@@ -101,11 +103,11 @@ def _similar_field(kind: Any, steps: tuple[str, ...]) -> str:
     *parents, name = steps
     fields = _fields(kind, tuple(parents))
     word = name.lower()
-    brought = word.replace("_", "")
-    meant = [field for field in BROUGHT.get(brought, ()) if field in fields]
+    normalised = word.replace("_", "")
+    meant = [field for field in FOREIGN_NAMES.get(normalised, ()) if field in fields]
     meant += [field for field in fields if field.startswith(f"{word}_")]  # delay: delay_seconds
     if meant:
-        return f": did you mean {meant[0]}?{REMARKS.get(brought, '')}"
+        return f": did you mean {meant[0]}?{REMARKS.get(normalised, '')}"
     return did_you_mean(word, fields)
 
 
@@ -115,7 +117,7 @@ def _fields(kind: Any, steps: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _places(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
-    """The schemas of a place; several where it takes one of several types."""
+    """Returns the schemas at this path. A union has several."""
     roots, parts = msgspec.json.schema_components((kind,), ref_template="{name}")
     places = _opened(roots, parts)
     for step in steps:
@@ -124,9 +126,9 @@ def _places(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
 
 
 def _opened(schemas: Iterable[dict[str, Any]], parts: dict[str, Any]) -> list[dict[str, Any]]:
-    """With what they refer to."""
+    """Returns the schemas together with the targets of their `$ref` and `anyOf`."""
     places = list(schemas)
-    for place in places:  # grows while it is walked
+    for place in places:  # The list grows during the loop.
         if "$ref" in place:
             places.append(parts[place["$ref"]])
         places.extend(place.get("anyOf", ()))

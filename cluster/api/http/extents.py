@@ -1,4 +1,4 @@
-"""Long answers that lie in files: the kernel moves them from there to the socket, off the loop."""
+"""Sends large responses from files with sendfile(2), off the event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from aiohttp import web
 from cluster.backup.bundle import Extent
 
 SLICE_BYTES = 16 << 20
-SILENCE_S = 60.0  # for so long who is sent to may take nothing
+SILENCE_S = 60.0  # timeout for a client that reads nothing
 BUFFER_LOOK_S = 0.001
 
 
@@ -24,8 +24,8 @@ async def send(
     size: int,
     rest_s: Callable[[int], float] = lambda sent: 0.0,
 ) -> web.StreamResponse:
-    """All parts, `size` bytes together. They are made off the loop: the disk may be slow. After so
-    many bytes of a file it makes way for `rest_s`."""
+    """Sends `parts`, which total `size` bytes. They are produced in a thread, as the disk may be
+    slow. `rest_s(n)` gives the seconds to pause after n bytes of a file."""
     response.content_length = size
     await response.prepare(request)
     while part := await asyncio.to_thread(next, parts, b""):
@@ -45,15 +45,15 @@ async def send(
 async def _send_extent(
     request: web.Request, extent: Extent, rest_s: Callable[[int], float]
 ) -> None:
-    """At most half of the time, as the disk has others to serve."""
+    """Sends a file range. It pauses at least half of the time, to leave the disk to others."""
     while extent.sent < extent.size:
         transport = request.transport
         while transport is not None and transport.get_write_buffer_size():
             await asyncio.sleep(BUFFER_LOOK_S)
             transport = request.transport
         if transport is None or transport.is_closing():
-            raise ConnectionResetError("who asked has gone")
-        # Copies of both: an answer that is given up closes its own while a thread still sends.
+            raise ConnectionResetError("the client has disconnected")
+        # Duplicate both descriptors: a cancelled response closes its own while the thread sends.
         socket = os.dup(transport.get_extra_info("socket").fileno())
         file, began_s = os.dup(extent.file.fileno()), time.monotonic()
         sent = await asyncio.to_thread(_send_slice, socket, file, extent.sent, extent.size)
@@ -64,7 +64,8 @@ async def _send_extent(
 
 
 def _send_slice(socket: int, file: int, start: int, end: int) -> int:
-    """How many bytes. ConnectionResetError if nobody takes them."""
+    """Sends up to SLICE_BYTES and returns the count. Raises ConnectionResetError if the client is
+    gone or has stopped reading."""
     end, at = min(end, start + SLICE_BYTES), start
     try:
         takes = select.poll()
@@ -74,10 +75,10 @@ def _send_slice(socket: int, file: int, start: int, end: int) -> int:
                 sent = os.sendfile(socket, file, at, end - at)
             except BlockingIOError:
                 if not takes.poll(SILENCE_S * 1000):
-                    raise ConnectionResetError("who asked takes nothing") from None
+                    raise ConnectionResetError("the client has stopped reading") from None
                 continue
             except BrokenPipeError:
-                raise ConnectionResetError("who asked has gone") from None
+                raise ConnectionResetError("the client has disconnected") from None
             if not sent:
                 break
             at += sent

@@ -1,11 +1,10 @@
-"""The fast connection: it submits jobs and waits for them, without a framework in between.
+"""The fast connection: serves job submissions and waits for results without aiohttp.
 
-Most of what a lone `POST /v1/jobs` costs is HTTP machinery that it does not use. This reads plain
-requests of these two kinds and answers them; with the first byte of anything else (another path, a
-header that means something, a body that is refused, a node that does not lead) the connection is
-handed over to the ordinary server, together with what has arrived, as if nothing had been there.
-So there is one place that knows how requests are refused, and it is not this one. It comes back
-with the next plain request, or some requests later if one was refused here.
+Most of the cost of a single `POST /v1/jobs` is HTTP machinery that it does not use. This protocol
+handles only simple requests of those two kinds. For anything else (another path, an unusual header,
+an invalid body, a node that is not the leader), it hands the connection and its buffered bytes to
+the ordinary server, which thus remains the only place that validates and rejects such requests. The
+connection returns with the next simple request, or some requests later if one was refused here.
 """
 
 from __future__ import annotations
@@ -22,16 +21,17 @@ _GET = ord("G")
 
 
 class Submitter(Protocol):
-    """What submits the jobs of fast connections."""
+    """The handler of the requests that fast connections read."""
 
-    body_bytes_max: int  # larger ones are passed on at once
+    body_bytes_max: int  # Larger bodies go straight to the ordinary server.
 
     def take(self, head: Head, body: bytes, answer: Callable[[bytes | None], None]) -> bool:
-        """Begin to submit; False when this must be judged elsewhere. `answer` gets the whole answer
-        later, or None when nothing was done and somebody else must do it."""
+        """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
+        `answer` is later called with the response, or with None if nothing was submitted and the
+        ordinary server must take over."""
 
     def wait(self, request: Wait, answer: Callable[[bytes | None], None]) -> bool:
-        """The same for a request that waits for a job."""
+        """Starts waiting for a job. The result and `answer` work as in `take`."""
 
     def left(self, answer: Callable[[bytes | None], None]) -> None:
         """The client that was to get this `answer` has closed its connection."""
@@ -39,60 +39,59 @@ class Submitter(Protocol):
     def pass_on(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
-        """Give the connection to the ordinary server; it comes back with the next request that
-        suits. `is_refused`: only after some more requests, as they may well be refused too."""
+        """Hands the connection to the ordinary server until the next simple request. With
+        `is_refused` it stays there for some more requests, which may well be refused too."""
 
 
 class FastConnections:
-    """All fast connections of a listener. One that says nothing for long is closed,
-    after the same time as by the ordinary server: a client that vanished without a word would hold
-    its file descriptor."""
+    """The fast connections of one listener. Idle ones are closed after the same timeout as in the
+    ordinary server, so that a vanished client does not hold a file descriptor."""
 
     def __init__(self) -> None:
         self._fast_connections: set[FastConnection] = set()
-        self._look: asyncio.TimerHandle | None = None  # none while nobody is here
+        self._idle_timer: asyncio.TimerHandle | None = None  # None while there are no connections
 
     def __len__(self) -> int:
         return len(self._fast_connections)
 
     def add(self, connection: FastConnection) -> None:
         self._fast_connections.add(connection)
-        if self._look is None:
-            self._look = asyncio.get_running_loop().call_later(LOOK_S, self._look_round)
+        if self._idle_timer is None:
+            self._idle_timer = asyncio.get_running_loop().call_later(LOOK_S, self._check_idle)
 
     def discard(self, connection: FastConnection) -> None:
         self._fast_connections.discard(connection)
 
     def close(self) -> None:
-        """No fast connection takes a further request."""
+        """Closes every connection once it has answered its current request."""
         for connection in list(self._fast_connections):
             connection.close()
 
-    def _look_round(self) -> None:
-        self._look = None
+    def _check_idle(self) -> None:
+        self._idle_timer = None
         for connection in list(self._fast_connections):
             connection.close_if_idle()
         if self._fast_connections:
-            self._look = asyncio.get_running_loop().call_later(LOOK_S, self._look_round)
+            self._idle_timer = asyncio.get_running_loop().call_later(LOOK_S, self._check_idle)
 
 
 class FastConnection(asyncio.Protocol):
-    """One connection, until it is handed over."""
+    """The asyncio protocol of one connection, until it is handed to the ordinary server."""
 
     def __init__(self, submitter: Submitter, connections: FastConnections) -> None:
         self._submitter = submitter
         self._fast_connections = connections
         self._transport: asyncio.Transport | None = None
-        self._received = b""  # of what is not answered yet, the request under way included
-        self._length = 0  # of the request under way, 0 if there is none
-        self._is_choked = False
+        self._received = b""  # unanswered bytes, including the current request
+        self._length = 0  # the length of the current request, or 0
+        self._is_write_paused = False
         self._is_closing = False
-        self._silent_looks = 0  # in a row
+        self._idle_checks = 0  # consecutive checks without data
 
     # -- asyncio ---------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are none by descent
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's are not subclasses
         self._fast_connections.add(self)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -102,25 +101,25 @@ class FastConnection(asyncio.Protocol):
             self._submitter.left(self._answer)
 
     def data_received(self, data: bytes) -> None:
-        self._silent_looks = 0
+        self._idle_checks = 0
         self._received = self._received + data if self._received else data
-        if not self._length and not self._is_choked:
+        if not self._length and not self._is_write_paused:
             self._next()
         elif len(self._received) > self._submitter.body_bytes_max and self._transport is not None:
-            self._transport.pause_reading()  # more requests than answers
+            self._transport.pause_reading()  # backpressure for pipelined requests
 
     def pause_writing(self) -> None:
-        self._is_choked = True
+        self._is_write_paused = True
 
     def resume_writing(self) -> None:
-        self._is_choked = False
+        self._is_write_paused = False
         if self._received and not self._length:
             self._next()
 
     # -- requests --------------------------------------------------------------------------------
 
     def _next(self) -> None:
-        """Begin with the request at the head of what has arrived, or wait for the rest of it."""
+        """Starts the first request in the buffer, or returns if its body is incomplete."""
         received = self._received
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
         if end > 0 and received[0] == _GET:
@@ -157,7 +156,7 @@ class FastConnection(asyncio.Protocol):
             transport.close()
         elif self._received:
             transport.resume_reading()
-            if not self._is_choked:
+            if not self._is_write_paused:
                 self._next()
 
     def _hand_over(self, *, is_refused: bool = False) -> None:
@@ -171,15 +170,16 @@ class FastConnection(asyncio.Protocol):
     # -- the end ---------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Take no further request; one under way is still answered."""
+        """Closes the connection, after answering the current request if there is one."""
         self._is_closing = True
         if not self._length and self._transport is not None:
             self._transport.close()
 
     def close_if_idle(self) -> None:
-        """A request under way does not count as idle, and half a request has to go on soon."""
-        self._silent_looks += 1
-        patience_s = SILENT_S if self._received else KEEP_ALIVE_S
-        is_over = (self._silent_looks - 1) * LOOK_S >= patience_s
+        """Closes an idle connection. A half-sent request has a shorter timeout, and a connection
+        with a request in progress is never idle."""
+        self._idle_checks += 1
+        timeout_s = SILENT_S if self._received else KEEP_ALIVE_S
+        is_over = (self._idle_checks - 1) * LOOK_S >= timeout_s
         if is_over and not self._length and self._transport is not None:
             self._transport.close()

@@ -1,9 +1,9 @@
-"""Any node answers any request: what only the leader can answer, a follower passes on to it.
+"""Forwards requests that only the leader can answer, so that clients may call any node.
 
-Bodies stream through. A request that may have reached the leader is never sent twice unless it is a
-GET; when its answer got lost the client is told so. Nothing waits without end: connecting, every
-piece of the body and the answer have deadlines. A leader that falls silent is waited for only until
-another one leads: a paused machine must not hold requests that somebody else could answer.
+Bodies are streamed. A request that may have reached the leader is sent again only if it is a read.
+If the response to a write is lost, the client gets outcome_unknown. Connecting, each chunk of the
+body and the response all have timeouts. A follower stops waiting for a silent leader once another
+is elected, so a paused machine cannot hold up requests.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from cluster.api.routing import DROPPED_BYTES_HEADER, SERVICES, Endpoint, ReadQu
 from cluster.history import HistoryError
 
 LEADER_WAIT_SECONDS = 1.0
-LEADER_POLL_SECONDS = 0.02  # in case nobody says that something has changed
+LEADER_POLL_SECONDS = 0.02  # a fallback in case no leadership event arrives
 CONNECT_SECONDS = 2.0
-SUPERSEDED_SECONDS = 0.25  # a leader that handed over still answers what it has committed
-LEADERLESS_SECONDS = 1.0  # a connection that broke by itself is back by then
-FORWARDED_MAX = 5_000  # at the same time; waiting readers are most of them
+SUPERSEDED_SECONDS = 0.25  # grace for the old leader to answer what it has committed
+LEADERLESS_SECONDS = 1.0  # enough for a briefly broken connection to recover
+FORWARDED_MAX = 5_000  # concurrent requests, most of them long polls
 HOPS_MAX = 3
-WHOLE_BYTES_MAX = 1 << 20  # an answer up to this size is read before it is passed on
+WHOLE_BYTES_MAX = 1 << 20  # Responses up to this size are buffered instead of streamed.
 CHUNK_BYTES = 1 << 16
 FORWARDED_BY = "X-Forwarded-By"
-HANDED_OVER = "X-Quorate-Handed-Over"  # a refusal of a leader that made another one for the request
+HANDED_OVER = "X-Quorate-Handed-Over"  # The leader only transferred leadership; ask the new one.
 
 # RFC 9110, 7.6.1: meant for one connection, not for the request.
 HOP_BY_HOP = frozenset(
@@ -46,23 +46,24 @@ HOP_BY_HOP = frozenset(
      "transfer-encoding", "upgrade", "host", "origin", "expect")
 )  # fmt: skip
 
-# The connection was not even made, so the body is whole and the leader knows of nothing.
+# No connection was made, so the body is unread and the leader has seen nothing.
 NEVER_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 SESSION: web.AppKey[aiohttp.ClientSession] = web.AppKey("session", aiohttp.ClientSession)
 
 
 class HandedOverError(Exception):
-    """The leader did nothing but hand over: the next one is to be asked."""
+    """The leader transferred leadership without handling the request. Ask the new leader."""
 
 
 class AnswerLostError(aiohttp.ClientError):
-    """The connection broke under a request that may have been received."""
+    """The connection broke after the request may have been received."""
 
 
 async def once(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-    """Middleware against aiohttp's own repetition of PUT and DELETE when a kept connection breaks:
-    the second one would be answered `unknown` or `stale` although the first did its work."""
+    """Client middleware that stops aiohttp from retrying PUT and DELETE when a keep-alive
+    connection breaks. The retry could fail as `unknown` or `stale` although the first request
+    succeeded."""
     try:
         return await handler(request)
     except NEVER_SENT:
@@ -89,27 +90,28 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
 
 
 class Forwarding:
-    """The middleware and what it needs to know of the node."""
+    """The middleware that decides whether to answer a request here or forward it to the leader."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        # For the head of an answer: whose, and since when.
+        # The requests that await response headers, with the leader's URL and the time of sending.
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
-        self._news = asyncio.Event()
-        services.raft.on_leader(self._leader_is)
-        services.raft.on_leadership(lambda leads: self._tell_news())
+        self._leader_changed = asyncio.Event()
+        services.raft.on_leader(self._on_new_leader)
+        services.raft.on_leadership(lambda leads: self._notify_leader_change())
 
-    def _leader_is(self, leader: str | None) -> None:
-        """Another node leads, or none: what was asked of the one before has only a moment left."""
-        self._tell_news()
+    def _on_new_leader(self, leader: str | None) -> None:
+        """Handles a change of leader: requests to the old leader get only a short grace period."""
+        self._notify_leader_change()
         if self._waiting:
             grace_s = SUPERSEDED_SECONDS if leader is not None else LEADERLESS_SECONDS
             loop = asyncio.get_running_loop()
             loop.call_later(grace_s, self._give_up_superseded, loop.time())
 
     def _give_up_superseded(self, since_s: float) -> None:
-        """What was asked later has a later leader's change to fear, with a grace of its own."""
-        leader = self._services.raft.leader_http  # the same one again, if it was only out of sight
+        """Times out the requests that were sent to a former leader before `since_s`. Later requests
+        get their own grace period at the next change of leader."""
+        leader = self._services.raft.leader_http  # may be the same leader, after a short outage
         now_s = asyncio.get_running_loop().time()
         for limit, (asked, asked_s) in self._waiting.items():
             if asked != leader and asked_s <= since_s:
@@ -122,12 +124,12 @@ class Forwarding:
             return await handler(request)
         level = served.endpoint.level_of(request)
         if level is not None and level != "leader":
-            return await self._here(request, handler, level)
+            return await self._read_locally(request, handler, level)
         if self._services.raft.is_leader:
             try:
                 answer = await self._answer(request, handler)
             except NotLeader:
-                pass  # leadership ended under the request; nothing was proposed, another may try
+                pass  # Leadership ended before anything was proposed, so forward the request.
             else:
                 if level is not None:
                     self._services.metrics.count_read(level)
@@ -138,16 +140,22 @@ class Forwarding:
             leader = self._services.raft.leader_http
             if leader is not None and ASKED in request.headers:
                 return await relay(request, request.app[SESSION], leader, self._headers(request))
-            raise ProblemError("not_leader", "workers connect to the leader", leader=leader)
+            raise ProblemError(
+                "not_leader",
+                "workers must connect to the leader, and this node is not the leader",
+                leader=leader,
+            )
         size = request.content_length or 0
         if served.endpoint.on_refusal is not None and not served.fits(size):
             # The leader counts the refusals of this route, so it has to see the request.
-            return await self._elsewhere(request, handler, served.endpoint, dropped_bytes=size)
-        served.require_fit(size)  # else the leader would wait for all of it
-        return await self._elsewhere(request, handler, served.endpoint)
+            return await self._forward(request, handler, served.endpoint, dropped_bytes=size)
+        served.require_fit(size)  # Otherwise the leader would wait for the whole body.
+        return await self._forward(request, handler, served.endpoint)
 
-    async def _here(self, request: web.Request, handler: Handler, level: str) -> web.StreamResponse:
-        """A read that any node answers; an unknown level is refused by the handler."""
+    async def _read_locally(
+        self, request: web.Request, handler: Handler, level: str
+    ) -> web.StreamResponse:
+        """Serves a stale or linearizable read locally. The handler rejects an unknown level."""
         if level == "linearizable":
             await confirm(self._services)
         if level in LEVELS:
@@ -157,7 +165,7 @@ class Forwarding:
         return await self._answer(request, handler)
 
     async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """This node's answer, or that of a node whose history has what this one's lacks."""
+        """Runs the handler, and asks other nodes if the job is missing from the local history."""
         try:
             return await handler(request)
         except NotHereError as error:
@@ -168,18 +176,20 @@ class Forwarding:
             missing = NotHereError("history_unavailable", str(error))
         return await from_others(request, self._services, request.app[SESSION], missing)
 
-    async def _elsewhere(
+    async def _forward(
         self, request: web.Request, handler: Handler, endpoint: Endpoint, dropped_bytes: int = 0
     ) -> web.StreamResponse:
-        """Ask the leader; once more, if that cannot do anything twice."""
+        """Forwards the request to the leader, and retries once if that cannot apply it twice."""
         if len(self._waiting) >= FORWARDED_MAX:
-            raise ProblemError("overloaded", "too many requests wait for the leader's answer")
+            raise ProblemError(
+                "overloaded", "too many requests wait for the leader's answer; try again later"
+            )
         headers = self._headers(request)
         if dropped_bytes:
             headers[DROPPED_BYTES_HEADER], headers["Content-Length"] = str(dropped_bytes), "0"
         repeatable = request.method in SAFE_METHODS or issubclass(endpoint.query, ReadQuery)
         if repeatable and request.body_exists:
-            await request.read()  # a stream could be sent only once
+            await request.read()  # Buffer the body, because a stream can be sent only once.
         leader = await self._leader(None)
         for last in (False, True):
             if leader is None:
@@ -198,8 +208,8 @@ class Forwarding:
         raise no_leader()
 
     def _headers(self, request: web.Request) -> CIMultiDict[str]:
-        """Raises no_quorum when the request has come this way before: the nodes do not agree yet
-        on who leads."""
+        """Returns the headers for the forwarded request. Raises no_quorum on a forwarding loop,
+        which means that the nodes do not yet agree on the leader."""
         hops = request.headers.getall(FORWARDED_BY, [])
         node_id = self._services.raft.node_id
         if len(hops) >= HOPS_MAX or node_id in hops:
@@ -209,10 +219,11 @@ class Forwarding:
         return headers
 
     async def _leader(self, failed: str | None) -> str | None:
-        """The base URL of another node that leads; None when this one does.
+        """Returns the leader's base URL, or None if this node is the leader.
 
-        Waits a moment for an election to end, then raises no_quorum. The leader that `failed` is
-        named again only when nobody else was elected by then."""
+        Waits briefly for an election, then raises no_quorum. It returns the leader that just
+        `failed` only if no other was elected in that time.
+        """
         raft = self._services.raft
         loop = asyncio.get_running_loop()
         give_up_s = loop.time() + LEADER_WAIT_SECONDS
@@ -223,11 +234,12 @@ class Forwarding:
                 return leader
             if late:
                 raise no_leader()
-            await self._hear_news()
+            await self._wait_for_leader_change()
         return None
 
     async def _leads_soon(self) -> bool:
-        """Whether this node was elected and leads by now: workers come the moment they hear."""
+        """Waits for this node to take office if it was just elected, and returns whether it did.
+        Workers connect as soon as they hear of the election."""
         raft = self._services.raft
         if raft.leader_id != raft.node_id:
             return False
@@ -235,15 +247,15 @@ class Forwarding:
             return await self._leader(None) is None
         return False
 
-    def _tell_news(self) -> None:
-        news, self._news = self._news, asyncio.Event()
+    def _notify_leader_change(self) -> None:
+        news, self._leader_changed = self._leader_changed, asyncio.Event()
         news.set()
 
-    async def _hear_news(self) -> None:
-        """Until something may have changed about who leads."""
+    async def _wait_for_leader_change(self) -> None:
+        """Waits until the leader may have changed."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEADER_POLL_SECONDS):
-                await self._news.wait()
+                await self._leader_changed.wait()
 
     async def _ask(
         self, request: web.Request, endpoint: Endpoint, leader: str, headers: CIMultiDict[str]
@@ -253,9 +265,9 @@ class Forwarding:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=patience_s)
         async with contextlib.AsyncExitStack() as stack:
             if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
-                # The leader is to see that its own connection is closed, and to wait no longer.
+                # Close the upstream connection when the client leaves, so the leader stops waiting.
                 await stack.enter_async_context(while_connected(request))
-            # For the head of the answer; the rest has the session's deadlines.
+            # This timeout covers the response headers. The session's timeouts cover the body.
             async with asyncio.timeout(patience_s) as limit:
                 if not endpoint.hands_over:
                     self._waiting[limit] = leader, asyncio.get_running_loop().time()
@@ -284,7 +296,7 @@ class Forwarding:
 
 
 def _move(limit: asyncio.Timeout, when_s: float) -> None:
-    with contextlib.suppress(RuntimeError):  # it has struck, or the answer's head is here
+    with contextlib.suppress(RuntimeError):  # It has already expired, or the headers have arrived.
         limit.reschedule(when_s)
 
 
@@ -293,7 +305,7 @@ async def _body(
 ) -> bytes | AsyncIterator[bytes] | None:
     if not request.body_exists:
         return None
-    # What has arrived whole (or was read before leadership ended) needs no stream.
+    # A body that has fully arrived or was already read needs no streaming.
     if request.content.is_eof():
         return await request.read()
     return _pieces(request.content, limit, patience_s)
@@ -302,7 +314,7 @@ async def _body(
 async def _pieces(
     content: aiohttp.StreamReader, limit: asyncio.Timeout, patience_s: float
 ) -> AsyncIterator[bytes]:
-    """A body on its way; the deadline moves on with every piece that arrived and was sent."""
+    """Streams a request body, and extends the deadline after each chunk."""
     loop = asyncio.get_running_loop()
     async for piece in content.iter_any():
         _move(limit, loop.time() + patience_s)
@@ -313,7 +325,7 @@ async def _pieces(
 async def _pass_on(
     request: web.Request, answer: aiohttp.ClientResponse, headers: CIMultiDict[str]
 ) -> web.StreamResponse:
-    """A large answer, piece by piece. Once begun it can only be cut off, never replaced."""
+    """Streams a large response. After a failure midway, it can only abort the connection."""
     response = web.StreamResponse(status=answer.status, headers=headers)
     await response.prepare(request)
     try:

@@ -28,9 +28,9 @@ from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
 from quorate.wire.parsing.labels import is_printable
 
 REPLAYED = {"Idempotency-Replayed": "true"}
-ANSWERS_BYTES_MAX = 16 << 20  # of all answers that are kept; the oldest are forgotten first
-ENTRY_BYTES = 600  # of one, beside its body
-REFUSED, UNKNOWN = 0, 1  # in place of the status of a request that has no answer to repeat
+ANSWERS_BYTES_MAX = 16 << 20  # the total size of cached responses; the oldest are evicted first
+ENTRY_BYTES = 600  # the overhead of one cache entry
+REFUSED, UNKNOWN = 0, 1  # pseudo-statuses for a request without a response to repeat
 
 
 def idempotency_key(request: web.Request) -> str:
@@ -44,7 +44,7 @@ def idempotency_key(request: web.Request) -> str:
 
 
 class _Answer(NamedTuple):
-    """What became of a request that proposed a command or got an answer."""
+    """The cached outcome of a request that proposed a command or got a response."""
 
     fingerprint: int
     expires_ms: int
@@ -68,7 +68,7 @@ class Answers:
         body: bytes,
         handle: Callable[[], Awaitable[web.Response]],
     ) -> web.Response:
-        """The answer of `handle`, unless a request with the same key has been handled before."""
+        """Runs `handle` once per idempotency key. A repeat gets the first response again."""
         if not (given := idempotency_key(request)):
             return await handle()
         scope = "\n".join((WHO.get().id, request.path, given))
@@ -95,7 +95,7 @@ class Answers:
         try:
             answer = await handle()
             if pending.command is not None:
-                # It found nothing to do, and a repeat must not act on what comes later.
+                # Record the key although nothing changed, so a repeat cannot act on later state.
                 await services.proposer.propose(SubmitJobs([]))
         except BaseException as error:
             if pending.command is None:
@@ -111,8 +111,8 @@ class Answers:
             REQUEST_MARK.reset(token)
 
     async def _earlier_answer(self, services: Services, mark: SubmitJobs) -> web.Response | None:
-        """None if the request is to be handled. Raises ProblemError if it must not be, and there is
-        no answer to repeat."""
+        """Returns the response to repeat, or None if the request should be handled. Raises
+        ProblemError if the request was already applied and its response is gone."""
         kept = self._kept.get(mark.request_key)
         if kept is not None and kept.expires_ms > services.clock.now_ms():
             if kept.fingerprint != mark.fingerprint:

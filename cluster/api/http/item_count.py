@@ -1,7 +1,7 @@
-"""How many items a body has, before any of them is decoded.
+"""Counts the items of a JSON body without decoding them.
 
-A decoder makes objects first and counts later: some MiB of empty ones hold up the loop for seconds,
-and their memory stays.
+A decoder allocates objects before it checks their number. A few MiB of empty objects would block
+the event loop for seconds, and their memory would not be returned.
 """
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ import msgspec
 
 COMMA, QUOTE = b',"'
 DEPTH_MAX = 1_000  # no decoder goes deeper
-FIELDS_MAX = 1_000  # of a request; the largest type has fifty
-MARKS_AT_ONCE, BYTES_AT_ONCE = 4_096, 512 << 10  # others may run in between
-HEAD_BYTES = 64 * 1024  # the beginning tells how small the items are
-# Between two objects of a list, as programs and people write JSON.
+FIELDS_MAX = 1_000  # per request; the largest request type has about fifty
+MARKS_AT_ONCE, BYTES_AT_ONCE = 4_096, 512 << 10  # work between yields
+HEAD_BYTES = 64 * 1024  # the sample from which the item size is estimated
+# The usual separators between two objects in a JSON list.
 BETWEEN = (b"},{", b"}, {", b"},\n", b"},\r")
-# Up to the next mark, or the end of a text; of what is very long, a part.
+# These match up to the next punctuation mark or the end of a string, in bounded steps.
 _MARK = re.compile(rb'[^"\[\]{},]{0,16384}+(["\[\]{},]?)')
 _TEXT = re.compile(rb'[^"\\]{0,16384}+(?:\\.[^"\\]{0,99}+){0,16}+("?)', re.DOTALL)
 _decode_text = msgspec.json.Decoder(str).decode
 
 
 def has_far_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
-    """Whether the list has so many more items that decoding them would take long. Ordinary bodies
-    pay for a look at their beginning."""
+    """Returns whether the list is so far above `maximum` items that decoding it would be slow. For
+    an ordinary body, only its beginning is scanned."""
     head, parts = raw[:HEAD_BYTES], len(raw) / HEAD_BYTES
     if parts < 2 or sum(map(head.count, BETWEEN)) * parts < 2 * maximum:
-        return False  # most have none but the items themselves
+        return False  # Most bodies have no nested lists of objects.
     return (yield from has_more(head, int(2 * maximum / parts))) and (
         yield from has_more(raw, maximum)
     )
 
 
 def has_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
-    """Whether the list that this JSON text is, or that its object holds, has more items. Looks no
-    further than it must."""
+    """Returns whether the top-level list, or a list in the top-level object, has more than
+    `maximum` items. Stops scanning as soon as it knows."""
     if raw.count(b",") < maximum:
         return False
     commas, inside = 0, 1 if raw[:HEAD_BYTES].lstrip()[:1] == b"[" else 2
@@ -52,8 +52,8 @@ def has_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
 
 
 def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, str | None]:
-    """The first field of this object that has more items than it may; "" if the object itself has
-    too many fields, be it the same one again and again."""
+    """Returns the first field with more items than `most` allows, or None. Returns "" if the object
+    itself has too many fields, counting duplicates."""
     fields, commas, name = 0, 0, None
     if raw[:HEAD_BYTES].lstrip()[:1] != b"{":
         return None
@@ -64,7 +64,7 @@ def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, 
             try:
                 name, commas = _decode_text(raw[start:end]), 0
             except msgspec.DecodeError:
-                return None  # the decoder ends here, too
+                return None  # The decoder will fail here too.
         elif mark == COMMA and depth == 1:
             fields, name = fields + 1, None
             if fields >= FIELDS_MAX:
@@ -77,19 +77,19 @@ def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, 
 
 
 def _marks(raw: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Each comma and text of JSON, from where to where it stands, and how deep; zeros
-    where others may run."""
-    is_text, at, looked_at, begun, depth = False, 0, 0, 0, 0
+    """Yields (mark, start, end, depth) for each comma and string in a JSON text. A tuple of zeros
+    tells the caller to let other tasks run."""
+    is_text, at, last_yield_at, begun, depth = False, 0, 0, 0, 0
     for count in range(len(raw)):
-        if count % MARKS_AT_ONCE == 0 or at - looked_at > BYTES_AT_ONCE:
-            looked_at = at
+        if count % MARKS_AT_ONCE == 0 or at - last_yield_at > BYTES_AT_ONCE:
+            last_yield_at = at
             yield 0, 0, 0, 0
         found = (_TEXT if is_text else _MARK).match(raw, at)
         if found is None or found.end() == at or depth > DEPTH_MAX:
             return
         at = found.end()
         if not found[1]:
-            continue  # the rest of something long
+            continue  # A long run is matched in several steps.
         mark = raw[at - 1]
         if is_text:
             is_text = False

@@ -59,7 +59,7 @@ class JobWaits:
         return True
 
     def forget(self, reply: Reply) -> None:
-        """The client has left, or its request is being answered."""
+        """Stops tracking a request whose client has left or that is being answered."""
         waiting = self._waiting.pop(reply, None)
         if waiting is not None:
             self._services.waiters.unwatch(waiting.request.job_id, waiting)
@@ -119,13 +119,14 @@ class JobWaits:
 
 
 def _is_large(view: JobView) -> bool:
-    """A job that is not finished never counts: the ordinary server would wait for it again."""
+    """Returns whether a finished job is too large for the fast path. An unfinished job never is,
+    because the ordinary server would start the wait again."""
     size = len(view.payload) + len(view.output or b"")
     return size > AT_ONCE_BYTES and lifecycle.is_finished(view.state)
 
 
 class _Waiting:
-    """One request. `Waiters` treats it like a future."""
+    """One waiting request. It has the methods of a future that `Waiters` uses."""
 
     __slots__ = ("_home", "_loop", "ends_at", "reply", "request", "timer")
 
@@ -146,5 +147,5 @@ class _Waiting:
         return False
 
     def set_result(self, result: None, /) -> None:
-        # In the next turn, because the history may not have heard of the job's end yet.
+        # Deferred by one loop iteration, because the history may not have the finished job yet.
         self._loop.call_soon(self._home.end, self)

@@ -12,8 +12,8 @@ import msgspec
 
 
 def decode_any_numbers(text: bytes) -> Any:
-    """Such a number becomes a `Raw`, which compares by its text and is encoded as it came. This is
-    several times slower than msgspec, so use it after msgspec has refused the text."""
+    """Decodes JSON and keeps each unrepresentable number as a `Raw` with its original text. This is
+    several times slower than msgspec, so use it only after msgspec has rejected the text."""
     return json.loads(text, parse_int=_number, parse_float=_number)
 
 

@@ -1,9 +1,8 @@
-"""Keeps the pages of others away from an API that asks nobody who he is.
+"""Protects the API from cross-site requests and DNS rebinding, even when it needs no API key.
 
-Browsers send what looks like a form post to any address without asking, and open WebSockets to it.
-And a page may let its own name point to this machine (DNS rebinding): then the browser takes this
-API for the page's own server. So a node that only its own machine can reach answers to no name but
-its own.
+Browsers let any page send form posts and open WebSockets to any address. A page can also point its
+own host name at this machine (DNS rebinding), so that the browser treats the API as the page's
+origin. A node that listens on loopback therefore accepts only its own host names.
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ from cluster.settings import Settings
 from cluster.settings.addresses import is_loopback
 
 SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
-# Nobody can register these. Containers reach the machine below them as host.docker.internal.
+# Nobody can register these domains. Containers reach their host as host.docker.internal.
 RESERVED = (".localhost", ".internal")
 
 
 class Origins:
-    """What a node makes of Origin and Host."""
+    """Checks the Origin and Host headers of requests."""
 
     def __init__(self, settings: Settings) -> None:
         self._names = (_name(settings.advertise_http), _name(settings.http))
         self._is_private = is_loopback(settings.http)
 
     def answers_to(self, host: str) -> bool:
-        """Whether a client may call this node so."""
+        """Returns whether this node accepts `host` as a Host header."""
         return not self._is_private or _is_own(host, self._names)
 
     def check(self, request: web.Request) -> None:
-        """Raises ProblemError."""
+        """Raises cross_origin if the request has a foreign Host or comes from another site."""
         host = request.headers.get("Host")
         if host is not None and not self.answers_to(host):
             raise ProblemError(
@@ -46,18 +45,18 @@ class Origins:
             )
         origin = request.headers.get("Origin")
         if _is_foreign(request, origin):
-            told = f"pages of {origin:.200}" if origin is not None else "other pages"
-            raise ProblemError("cross_origin", f"this API does not serve {told}")
+            source = f"pages of {origin:.200}" if origin is not None else "other pages"
+            raise ProblemError("cross_origin", f"this API does not serve {source}")
 
 
 def _is_foreign(request: web.Request, origin: str | None) -> bool:
     if request.method in SAFE_METHODS and "Upgrade" not in request.headers:
         return False
-    # No page can forge this one, and no proxy in between changes what it means.
+    # A page cannot forge this header, and a proxy does not change its meaning.
     site = request.headers.get("Sec-Fetch-Site")
     if site is not None:
         return site not in ("same-origin", "none")
-    # Another node has looked already, and passed on a different Host.
+    # A forwarded request was checked by the first node, and has a different Host.
     return (
         origin is not None
         and urlsplit(origin).netloc != request.host
@@ -66,14 +65,15 @@ def _is_foreign(request: web.Request, origin: str | None) -> bool:
 
 
 def scheme_of(request: web.Request) -> str:
-    """What the client speaks: each proxy on the way adds what it was spoken to with."""
-    said = request.headers.get("X-Forwarded-Proto", "").partition(",")[0].strip().lower()
-    return said if said in ("http", "https") else request.scheme
+    """Returns the scheme that the client used, which is the first in X-Forwarded-Proto."""
+    forwarded = request.headers.get("X-Forwarded-Proto", "").partition(",")[0].strip().lower()
+    return forwarded if forwarded in ("http", "https") else request.scheme
 
 
 @lru_cache(maxsize=256)
 def _is_own(host: str, names: tuple[str, ...]) -> bool:
-    """So are addresses and names without a dot: no stranger can point them to this machine."""
+    """Returns whether `host` is safe from DNS rebinding: one of the node's `names`, an IP address,
+    a name without a dot, or a reserved domain."""
     name = _name(host)
     if name in names or "." not in name or name.endswith(RESERVED):
         return True

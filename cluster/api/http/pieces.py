@@ -1,8 +1,8 @@
-"""Reads a long JSON list piece by piece, so that others may run in between.
+"""Decodes a long JSON list in chunks, so that other tasks can run in between.
 
-One call of the decoder holds the loop: 8 MiB of brackets take it a tenth of a second. Where a piece
-may end is guessed from how the first item begins. The reader tells whether that is true, for text
-that is cut inside of an item is no list. Where it is not, items are passed over one by one.
+A single decoder call blocks the event loop: 8 MiB of brackets take a tenth of a second. Chunk
+boundaries are guessed by searching for the text with which the first item starts. A wrong guess
+cuts an item and fails to decode, and the boundary is then found by skipping items one by one.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ _pass_over = msgspec.json.Decoder(msgspec.Raw).decode
 def read_in_pieces(
     raw: bytes, start: int, end: int, read: Callable[[bytes], Steps[None]]
 ) -> Steps[None]:
-    """`read` gets lists that together have the items at `start` to `end`, which is no blank. It
-    raises msgspec.DecodeError for what is no JSON, and has then done nothing. Raises ProblemError.
+    """Passes the list items between `start` and `end` to `read`, as several shorter JSON lists.
+
+    The range must not start or end with whitespace. For invalid JSON, `read` must raise
+    msgspec.DecodeError without side effects. Raises ProblemError.
     """
     first = _BEGINNING.match(raw, start)
     cut = start - 1
     while cut < end:
         at = cut + 1
         if at == end and at > start:
-            told = f"JSON is malformed: trailing comma in array (byte {end})"
-            raise ProblemError("invalid_json", told)
+            message = f"JSON is malformed: trailing comma in array (byte {end})"
+            raise ProblemError("invalid_json", message)
         cut = _guess(raw, at, end, first[1]) if first is not None else 0
         if cut:
             try:
@@ -49,7 +51,7 @@ def read_in_pieces(
 
 
 def _guess(raw: bytes, at: int, end: int, beginning: bytes) -> int:
-    """Where the comma is behind which the next piece may begin; 0 for no idea."""
+    """Guesses the offset of the comma that ends the next chunk. Returns 0 if it has no guess."""
     wanted = at + PIECE_BYTES
     if wanted >= end:
         return end
@@ -59,18 +61,18 @@ def _guess(raw: bytes, at: int, end: int, beginning: bytes) -> int:
 
 
 def _pass_items(raw: bytes, at: int, end: int) -> Steps[int]:
-    """Where the comma behind the next items is, or the end of all."""
+    """Skips about one chunk of items. Returns the offset of the following comma, or `end`."""
     text, item = memoryview(raw)[:end], at
     while item - at < PIECE_BYTES:
         try:
             _pass_over(text[item:])
         except msgspec.DecodeError as error:
-            # Where it stops reading is where the item ends.
+            # The error's position is the end of the item.
             place = _PLACE.search(str(error))
             item += int(place[1]) if place is not None else 0
             if "trailing characters" not in str(error) or raw[item - 1] != _COMMA:
-                told = _PLACE.sub(f"(byte {item})", str(error))
-                raise ProblemError("invalid_json", told) from None
+                message = _PLACE.sub(f"(byte {item})", str(error))
+                raise ProblemError("invalid_json", message) from None
         else:
             return end
         yield

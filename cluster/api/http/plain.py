@@ -1,8 +1,8 @@
-"""The narrow part of HTTP/1.1 that fast connections read, and how it answers.
+"""A minimal HTTP/1.1 parser and response writer for fast connections.
 
-A head is plain when it says nothing that could change what the request means: one request line, and
-headers of a short list, each once. Every other head belongs to the real parser, so this one need
-not know the pitfalls of HTTP: it only has to be sure about what it accepts.
+A request head is *plain* if it has a known request line and only headers from a short list, each at
+most once. Every other head goes to aiohttp's parser, so this parser need not handle the pitfalls of
+HTTP. It only has to be right about what it accepts.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ HEAD_END = b"\r\n\r\n"
 BEARER = "Bearer "
 
 _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}):[ \t]*([\x21-\x7e][\x20-\x7e\t]*)?")
-# What headers that mean something may say here; more than that is left to the real parser.
-_MEANT = {
+# The accepted values of significant headers. Any other value goes to aiohttp's parser.
+_ALLOWED_VALUES = {
     b"content-type": re.compile(rb"application/json(?:;[ ]?charset=utf-8)?", re.IGNORECASE),
     b"connection": re.compile(rb"keep-alive", re.IGNORECASE),
-    b"prefer": re.compile(rb"return=minimal"),  # which changes nothing of an answer for one job
+    b"prefer": re.compile(rb"return=minimal"),  # has no effect on the response for one job
     b"x-quorate-key-ttl": re.compile(rb"[1-9][0-9]{0,8}"),
     b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}"),
 }
@@ -41,7 +41,7 @@ _IGNORED = frozenset(
      b"x-forwarded-host", b"x-forwarded-proto", b"via",
      b"sec-fetch-mode")  # node's fetch sends it; a browser sends Origin as well
 )  # fmt: skip
-# What follows these does not end where the head says.
+# With these headers, Content-Length does not tell where the request ends.
 _UNBOUNDED = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
 LONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
 _PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (LONE, BATCH)}
@@ -58,19 +58,19 @@ _wait_line = re.compile(
 
 
 class Head(NamedTuple):
-    """What a plain head says: how long the body is, what it calls the node, and the key that it
-    shows. For a batch also its idempotency key, and whether first and last id are answer enough."""
+    """The parsed head of a submission: body length, Host header, API key and path. For a batch it
+    also has the idempotency key and whether the client prefers a minimal response."""
 
     length: int
     host: str
     credential: str = ""
     path: str = LONE
     is_minimal: bool = False
-    key_ttl_s: int = 0  # how long the client needs its idempotency key; 0: it does not say
+    key_ttl_s: int = 0  # the requested TTL of the idempotency key; 0 if not given
     request_key: str = ""
 
     def key_ttl_ms(self, maximum_s: float) -> int:
-        """How long the idempotency key is remembered."""
+        """Returns the TTL of the idempotency key in ms, limited to `maximum_s`."""
         return round(min(self.key_ttl_s or maximum_s, maximum_s) * 1000)
 
 
@@ -84,8 +84,7 @@ class Wait(NamedTuple):
 
 
 def plain_head(head: bytes) -> Head | None:
-    """What this says, if it is the plain head of a submission (without the blank line at its
-    end)."""
+    """Parses the head of a submission, without its final blank line. Returns None if not plain."""
     parts = _cut_varying(head)  # Each match gives a key or a length, and None for the other.
     if len(parts) == 7:
         first, key, length, second, other_key, other_length, third = parts
@@ -101,7 +100,7 @@ def plain_head(head: bytes) -> Head | None:
 
 
 def plain_wait(head: bytes) -> Wait | None:
-    """The same for the head of a request for one job."""
+    """Parses the head of `GET /v1/jobs/{id}`. Returns None if it is not plain."""
     line = _wait_line(head)
     if line is None:
         return None
@@ -113,7 +112,7 @@ def plain_wait(head: bytes) -> Wait | None:
 
 @lru_cache(maxsize=512)
 def _submission(head: bytes) -> tuple[str, str, str, bool, int] | None:
-    """The fields of `Head` between the length and the idempotency key."""
+    """Parses the parts of a head that do not vary: the `Head` fields from host to key_ttl_s."""
     first, _, lines = head.partition(b"\r\n")
     path = _PATHS.get(first)
     found = None if path is None else _sender(lines)
@@ -133,7 +132,7 @@ def _sender(lines: bytes) -> tuple[str, str, bool, int] | None:
 
 @lru_cache(maxsize=512)
 def body_length(head: bytes) -> int | None:
-    """How much follows this head of any request; None where only the real parser can tell."""
+    """Returns the body length of any request, or None if only aiohttp's parser can tell."""
     length = b"0"
     for line in head.split(b"\r\n")[1:]:
         match = _LINE.fullmatch(line)
@@ -153,9 +152,9 @@ def _fields(lines: list[bytes]) -> dict[bytes, bytes] | None:
         if match is None:
             return None
         name, value = match[1].lower(), (match[2] or b"").rstrip(b" \t")
-        meant = _MEANT.get(name)
+        allowed = _ALLOWED_VALUES.get(name)
         if name in fields or (
-            name not in _IGNORED if meant is None else not meant.fullmatch(value)
+            name not in _IGNORED if allowed is None else not allowed.fullmatch(value)
         ):
             return None
         fields[name] = value
@@ -179,7 +178,7 @@ def date_now() -> bytes:
 
 
 def answer(status: int, headers: Mapping[str, str], signature: bytes, body: bytes) -> bytes:
-    """A whole answer; `signature` has the lines that every answer has."""
+    """Builds a complete HTTP response. `signature` has the headers that every response carries."""
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
     return (
         b"HTTP/1.1 %b\r\n%b%bContent-Length: %d\r\nDate: %b\r\nServer: %b\r\n"
@@ -188,7 +187,7 @@ def answer(status: int, headers: Mapping[str, str], signature: bytes, body: byte
 
 
 def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
-    """The same for a success whose header lines are encoded already."""
+    """Builds a complete JSON response from header lines that are already encoded."""
     return (
         b"HTTP/1.1 %b\r\nContent-Type: application/json\r\n%bContent-Length: %d\r\nDate: %b\r\n"
         b"Server: %b\r\nX-Content-Type-Options: nosniff\r\n\r\n%b"
@@ -196,7 +195,7 @@ def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
 
 
 def signature(index: int, leader: str | None) -> bytes:
-    """The header lines that every answer has."""
+    """Returns the applied-index and leader header lines that every response carries."""
     if leader is None:
         return b"%b: %d\r\n" % (_INDEX, index)
     return b"%b: %d\r\n%b: %b\r\n" % (_INDEX, index, _LEADER, leader.encode())

@@ -1,4 +1,5 @@
-"""Query parameters to typed values, in all the spellings that flags and variables have."""
+"""Decodes query parameters into typed values. Durations, times and booleans accept the same
+spellings as command-line flags and environment variables."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from quorate.wire.parsing.switches import parse_switch
 
 T = TypeVar("T")
 
-# A + that was not escaped arrives as a blank; no other one stands between a time and its offset.
+# An unescaped + arrives as a space. A space between a time and its offset must be such a +.
 _LOST_PLUS = re.compile(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d(?:\[|\Z))")
 
 
@@ -31,7 +32,7 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
     lists = values.keys() & _lists(kind)  # type: ignore[arg-type]  # classes do have a hash
     for name in lists:
         values[name] = query.getall(name)
-    if len(values) < len(query):  # the first of several values would count, and no other
+    if len(values) < len(query):  # Otherwise only the first of several values would count.
         for name, value in query.items():
             if name not in lists and value != values[name]:
                 raise _wrong("this is given with two values, and takes one", f"/{name}")
@@ -48,7 +49,7 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
 
 
 def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
-    """Raises ProblemError for a part of the path that does not fit its type."""
+    """Raises ProblemError if a path parameter does not match its type."""
     for name, kind in kinds.items():
         try:
             msgspec.convert(found[name], kind)
@@ -77,7 +78,7 @@ def _is_list(kind: Any) -> bool:
 
 @cache
 def _readers(kind: type) -> dict[str, Callable[[str], object]]:
-    """How the fields are read that msgspec would take too literally: `2027` for seconds of 1970."""
+    """Returns custom parsers for fields that msgspec would misread, such as `2027` as Unix time."""
     fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
     found = {field.encode_name: _reader(field.type) for field in fields}
     return {name: reader for name, reader in found.items() if reader is not None}
@@ -93,7 +94,7 @@ def _reader(kind: Any) -> Callable[[str], object] | None:
             return _moment
         case inspect.BoolType():
             return parse_switch
-        case inspect.FloatType():  # all of them are seconds
+        case inspect.FloatType():  # Every float parameter is a duration in seconds.
             return parse_duration
     return None
 

@@ -1,7 +1,7 @@
-"""A worker that reaches this node, but not the leader, talks with the leader through it.
+"""Relays a worker's WebSocket to the leader, for workers that can reach only this node.
 
-That is so behind a proxy that hides the nodes, or outside of their network. Workers ask for it when
-the leader's own address has failed, since each frame costs two nodes.
+That happens behind a proxy or outside the nodes' network. Workers ask for a relay only after the
+leader's own address has failed, because each frame then costs time on two nodes.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from yarl import URL
 from cluster.api.errors import ProblemError
 
 ASKED = "X-Quorate-Relay"
-FRAME_BYTES_MAX = 64 << 20  # what workers read
+FRAME_BYTES_MAX = 64 << 20  # the largest frame that workers accept
 CLOSE_SECONDS = 1.0
-OWN = "sec-websocket-"  # headers of one connection
+OWN = "sec-websocket-"  # the prefix of handshake headers, which are not forwarded
 
 Socket = aiohttp.ClientWebSocketResponse | web.WebSocketResponse
 
@@ -27,9 +27,10 @@ Socket = aiohttp.ClientWebSocketResponse | web.WebSocketResponse
 async def relay(
     request: web.Request, session: aiohttp.ClientSession, leader: str, headers: CIMultiDict[str]
 ) -> web.StreamResponse:
-    """The whole conversation. Raises not_leader when the leader cannot be reached from here."""
-    told = request.headers.get("Sec-WebSocket-Protocol", "")
-    protocols = [name.strip() for name in told.split(",") if name.strip()]
+    """Relays frames both ways until a side closes. Raises not_leader if the leader is
+    unreachable."""
+    offered = request.headers.get("Sec-WebSocket-Protocol", "")
+    protocols = [name.strip() for name in offered.split(",") if name.strip()]
     near = web.WebSocketResponse(
         protocols=protocols, max_msg_size=FRAME_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS
     )
@@ -61,7 +62,7 @@ async def relay(
 
 
 async def _pass_on(source: Socket, target: Socket) -> None:
-    """Until one of them closes; neither is read faster than the other one takes it."""
+    """Copies binary frames from `source` to `target`, with backpressure, until one closes."""
     with contextlib.suppress(ConnectionError):
         while (message := await source.receive()).type is WSMsgType.BINARY:
             await target.send_bytes(message.data)

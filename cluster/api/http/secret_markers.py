@@ -19,7 +19,8 @@ AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 
 
 def needs_resolving(request: web.Request, raw: bytes) -> bool:
-    """A zero byte at the start means UTF-16 or UTF-32, in which the spelling cannot be seen."""
+    """Returns whether the body may have explicit references. A zero byte near the start means
+    UTF-16 or UTF-32, in which a byte search would miss them."""
     return raw.find(EXPLICIT) >= 0 or markers.HEADER in request.headers or 0 in raw[:4]
 
 

@@ -1,4 +1,4 @@
-"""Files that come with the product, to a browser: compressed, checked by tag, never guessed at."""
+"""Serves the bundled static files with gzip, an ETag and an explicit content type."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TYPES = {
 
 
 class Packed(NamedTuple):
-    """A file, compressed."""
+    """A gzip-compressed file and its ETag."""
 
     body: bytes
     etag: str
@@ -27,17 +27,17 @@ class Packed(NamedTuple):
 
 @cache
 def packed(path: Path) -> Packed:
-    """The file, or the one beside it that is compressed already."""
+    """Loads and compresses a file, or loads its precompressed `.gz` sibling if there is one."""
     beside = path.with_name(f"{path.name}.gz")
     body = beside.read_bytes() if beside.exists() else gzip.compress(path.read_bytes(), mtime=0)
     return Packed(body, f'"{hashlib.sha256(body).hexdigest()[:16]}"')
 
 
 def file_response(request: web.Request, path: Path, headers: dict[str, str]) -> web.Response:
-    """The file, or 304 when the browser has it. It asks each time: after an upgrade no part of an
-    old page may meet a new one."""
+    """Responds with the file, or with 304 if the browser's copy is current. Browsers must always
+    revalidate, so that a page never mixes old and new files after an upgrade."""
     body, etag = packed(path)
-    told = {
+    all_headers = {
         "Content-Type": TYPES[path.suffix],
         "Cache-Control": "no-cache",
         "ETag": etag,
@@ -45,7 +45,7 @@ def file_response(request: web.Request, path: Path, headers: dict[str, str]) -> 
         **headers,
     }
     if request.headers.get("If-None-Match") == etag:
-        return web.Response(status=304, headers=told)
+        return web.Response(status=304, headers=all_headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
-        return web.Response(body=body, headers={**told, "Content-Encoding": "gzip"})
-    return web.Response(body=gzip.decompress(body), headers=told)
+        return web.Response(body=body, headers={**all_headers, "Content-Encoding": "gzip"})
+    return web.Response(body=gzip.decompress(body), headers=all_headers)

@@ -1,6 +1,6 @@
-"""TLS for the API: what a node shows to clients, and whom it believes when it asks other nodes.
+"""TLS for the API: the node's server certificate, and the CAs that it trusts for other nodes.
 
-Files are read again when they change; connections that stand are left alone.
+The certificate is reloaded when its files change. Open connections are not affected.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ Stamps = tuple[tuple[int, int, int], ...]
 
 
 class ServerCertificate:
-    """Raises NodeStartError, which names the setting and the fix."""
+    """The API's reloadable TLS certificate. The constructor raises NodeStartError, which names the
+    setting to fix, if the files are not usable."""
 
     def __init__(self, cert: Path, key: Path) -> None:
         self._cert, self._key = cert, key
         self._stamps = self._read_stamps()
         self._complained = ""
-        # The listener keeps one context for its life. OpenSSL adds a certificate of another kind of
-        # key to those that a context has, and goes on showing the old one: so each gets a new one.
+        # The listener keeps one context. Loading a certificate with another key type into it would
+        # add to the old one instead of replacing it, so each certificate gets its own context.
         self._current = self.context = self._load()
         self.context.sni_callback = self._show_current
 
@@ -38,7 +39,7 @@ class ServerCertificate:
         return cls(settings.http_tls_cert, settings.http_tls_key)
 
     def refresh(self) -> None:
-        """Takes over changed files; bad ones are complained about once and the old ones kept."""
+        """Reloads the files if they changed. Invalid files are logged once and ignored."""
         try:
             stamps = self._read_stamps()
             if stamps == self._stamps:
@@ -50,12 +51,12 @@ class ServerCertificate:
             self._complained = str(error)
             return
         self._stamps, self._complained = stamps, ""
-        log.info("the API shows its new certificate")
+        log.info("the API now serves its new certificate")
 
     def _show_current(
         self, connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLContext
     ) -> None:
-        """Asked at each handshake, also by clients that name no server."""
+        """Selects the current certificate. It runs at every handshake, even without SNI."""
         connection.context = self._current
 
     def _load(self) -> ssl.SSLContext:
@@ -81,8 +82,8 @@ def _refuse_password() -> str:
 
 
 def peer_context(settings: Settings) -> ssl.SSLContext | bool:
-    """Whom a node believes to be another one: who has a certificate of the cluster's authority, or
-    of one that the machine trusts. As aiohttp takes it. Raises NodeStartError."""
+    """Returns aiohttp's `ssl` argument for requests to other nodes. It trusts the cluster's CA and
+    the system's CAs. Raises NodeStartError."""
     authority = settings.http_tls_ca or settings.raft_tls_ca
     if settings.http_tls_cert is None or authority is None:
         return True

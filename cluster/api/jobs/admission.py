@@ -1,5 +1,5 @@
-"""Whether a queue takes more jobs from who asks: decided here for every request that creates some,
-be it one job, a batch or a run of a schedule."""
+"""Admission control: decides whether a queue accepts more jobs from the caller. Single jobs,
+batches and schedule runs all use this check."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from cluster.settings import Settings
 from cluster.vitals.vitals import LAST_SHARE
 from quorate.wire.overload import STAGE_MAX
 
-QUEUE_JOBS_MAX = Settings().queue_jobs_max  # unless it is set
-QUEUES_AT_ONCE = 64  # a batch may name thousands
+QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
+QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
 
 
 def wanted_by(groups: Iterable[JobGroup]) -> dict[str, int]:
-    """How many jobs each queue shall take."""
+    """Counts the jobs that the groups would add to each queue."""
     wanted: dict[str, int] = {}
     for group in groups:
         queue = group.spec.queue
@@ -35,7 +35,7 @@ def wanted_by(groups: Iterable[JobGroup]) -> dict[str, int]:
 
 
 def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, ProblemError]]:
-    """Why queues do not take so many jobs more; those that do are not named."""
+    """Returns an error for each queue that cannot accept its number of jobs in `wanted`."""
     problems: dict[str, ProblemError] = {}
     for number, (queue, count) in enumerate(wanted.items(), 1):
         if (problem := problem_with(services, queue, count)) is not None:
@@ -46,15 +46,18 @@ def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, P
 
 
 def admit(services: Services, wanted: Mapping[str, int]) -> None:
-    """Raises the problem of the first queue that does not take its jobs."""
+    """Raises the error of the first queue that cannot accept its jobs."""
     for problem in at_once(refusals(services, wanted)).values():
         raise problem
 
 
 def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[Quota]:
-    """The bounds that hold also for requests which come at the same time: those that people have
-    set, for the tenant's `jobs` and for the queues in `wanted`. The bound that every queue has by
-    itself guards the memory, where a few more do no harm, so nobody pays for booking it."""
+    """Returns the quotas to reserve, so that concurrent requests cannot exceed them together.
+
+    These are the configured limits on the tenant's `jobs` and on the queues in `wanted`. The
+    default queue limit is not reserved: it only protects memory, where a small excess is
+    harmless.
+    """
     who, controls = WHO.get(), services.raft.state.tables.controls.queues
     own = jobs_quota(services, who, jobs) if who.tenant and jobs else None
     quotas = [] if own is None else [own]
@@ -71,9 +74,13 @@ def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[
 def room_for_jobs(
     services: Services, jobs: int, wanted: Mapping[str, int] | None = None
 ) -> AbstractAsyncContextManager[None]:
-    """For who is about to give the tenant so many more pending `jobs`. Raises ProblemError if there
-    is no room. `wanted` counts those that are submitted or moved to each queue. What comes back, by
-    a retry, an undo or a rollback, was accepted once, and no queue refuses it."""
+    """Returns a context manager that reserves quota for `jobs` more pending jobs of the tenant.
+    Entering it raises ProblemError if a quota is exhausted.
+
+    `wanted` counts the jobs that are submitted or moved to each queue. It omits jobs that return
+    through a retry, undo or rollback, because a queue never rejects a job that it accepted
+    before.
+    """
     return services.under_way.booked(quotas_of(services, jobs, wanted or {}))
 
 
@@ -85,12 +92,13 @@ def _room(services: Services, queue: str, count: int) -> int:
 
 
 def problem_with(services: Services, queue: str, count: int) -> ProblemError | None:
-    """The key is for other queues, there is no memory, or the queue is full."""
+    """Returns an error if the API key may not use the queue, memory is short, or the queue is full.
+    Raises too_busy at the highest overload stage."""
     if (problem := queue_problem(queue)) is not None:
         return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:
-        text = "the cluster has too much to do, and takes no new jobs for a while"
+        text = "the cluster has too much to do and temporarily rejects new jobs; try again later"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
     pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
     if services.vitals.memory.is_warned and (reason := _shortage(services, queue, pending + count)):
@@ -115,8 +123,8 @@ def _full(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
 
 
 def _shortage(services: Services, queue: str, jobs: int) -> str | None:
-    """Why the leader has no memory for so many jobs of a queue, if so. The last of it is kept for
-    queues that have taken little."""
+    """Returns the reason why the leader has no memory for `jobs` jobs in this queue, or None. The
+    last free memory is reserved for queues with a small backlog."""
     vitals, state = services.vitals, services.raft.state
     services.backlogs.refresh(state, services.clock)
     if not vitals.memory.is_out or (reason := vitals.refusal(views.job_count(state))) is None:
@@ -124,5 +132,8 @@ def _shortage(services: Services, queue: str, jobs: int) -> str | None:
     if vitals.memory.share >= LAST_SHARE:
         return f"{reason} on the leader"
     if services.backlogs.is_large(queue, jobs):
-        return f"{reason} on the leader, and queue {shown(queue)!r} has a large part of them"
+        return (
+            f"{reason} on the leader, and queue {shown(queue)!r} has a large part of the "
+            "pending jobs"
+        )
     return None

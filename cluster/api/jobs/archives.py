@@ -1,9 +1,9 @@
-"""Finished jobs that this node's history lacks: another node's may have them.
+"""Asks other nodes for finished jobs that are missing from this node's history.
 
-A node that came up to date through a snapshot never saw the jobs end that finished meanwhile. Until
-it has fetched them, whoever asks such a node for one job gets the answer of a node that did. No job
-is said to be unknown while a member that may have it does not answer. Lists are not completed this
-way; they say that they are incomplete.
+A node that caught up through a snapshot did not see the jobs that finished in the meantime. Until
+it has fetched them, it answers a request for one job by asking its peers. It never reports a job as
+unknown while a member that may have the job is unreachable. Lists are not completed this way; they
+are marked as incomplete.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import without
 from quorate.wire.many_jobs import BulkAnswer, ItemResult
 
-ARCHIVE_SECONDS = 3.0  # a confirmed read and a look at the disk, at most
-ASKED_BY = "X-Quorate-Archive-Of"  # such a request is not passed on any further
+ARCHIVE_SECONDS = 3.0  # enough for a linearizable read and one disk lookup
+ASKED_BY = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again
 SAFE_METHODS = frozenset(("GET", "HEAD"))
 
 _decode_items = msgspec.json.Decoder(BulkAnswer).decode
@@ -37,18 +37,21 @@ class NotHereError(ProblemError):
 
 
 class DoneError(NotHereError):
-    """The same, where the request itself is done and its answer would show the job: as `path` does,
-    with this status and these headers."""
+    """The request succeeded, but the job to show in the response is not in this node's history. The
+    response is fetched from a peer at `path` and sent with this status and these headers."""
 
     def __init__(self, path: str, status: int, headers: Mapping[str, str]) -> None:
-        super().__init__("unknown_job", f"{path} ended long ago, and no history has it any more")
+        super().__init__(
+            "unknown_job",
+            f"the job at {path} ended long ago and is no longer in any node's history",
+        )
         self.path = path
         self.status = status
         self.shown_with = headers
 
 
-class Said(NamedTuple):
-    """What another member answered; status 0: nothing."""
+class PeerResponse(NamedTuple):
+    """The HTTP response of another member. Status 0 means that it did not respond."""
 
     member_id: str
     status: int
@@ -59,8 +62,8 @@ class Said(NamedTuple):
 async def from_others(
     request: web.Request, services: Services, session: aiohttp.ClientSession, missing: NotHereError
 ) -> web.Response:
-    """The answer with what another node knows of the job. Raises `missing` when no node has it, and
-    history_unavailable when that cannot be said."""
+    """Builds the response from another node's history. Raises `missing` if no node has the job, and
+    history_unavailable if a node that may have it does not respond."""
     if ASKED_BY in request.headers:
         raise missing
     path = request.rel_url.raw_path_qs
@@ -70,11 +73,11 @@ async def from_others(
         path = f"/v1/jobs/{request.match_info['job_id']}"
     silent = []
     for peer in services.raft.consensus.peers():
-        said = await _ask(request, services, session, peer, "GET", path)
-        if said.status == 200:
-            return _shown(request, missing, said)
-        if said.status != 404:
-            silent.append(said.member_id)
+        reply = await _ask(request, services, session, peer, "GET", path)
+        if reply.status == 200:
+            return _response_from_peer(request, missing, reply)
+        if reply.status != 404:
+            silent.append(reply.member_id)
     if who := _who_may_have(services, silent):
         if isinstance(missing, DoneError):
             raise outcome_unknown()
@@ -82,35 +85,38 @@ async def from_others(
     raise missing
 
 
-def _shown(request: web.Request, missing: NotHereError, said: Said) -> web.Response:
-    headers = {"Content-Type": said.kind}
+def _response_from_peer(
+    request: web.Request, missing: NotHereError, reply: PeerResponse
+) -> web.Response:
+    headers = {"Content-Type": reply.kind}
     if isinstance(missing, DoneError):
         headers.update(missing.shown_with)
-        return web.Response(body=said.body, status=missing.status, headers=headers)
+        return web.Response(body=reply.body, status=missing.status, headers=headers)
     if request.method in SAFE_METHODS:
-        return web.Response(body=said.body, headers=headers)
+        return web.Response(body=reply.body, headers=headers)
     raise ProblemError(
         "history_unavailable",
-        "the job has ended, and this node is still fetching it from the others; nothing was done",
+        "the job has ended, and this node is still fetching it from the other nodes; "
+        "nothing was changed, so try again shortly",
     )
 
 
 async def statuses(
     request: web.Request, services: Services, session: aiohttp.ClientSession, ids: Sequence[str]
 ) -> dict[str, ItemResult]:
-    """What the other nodes know of jobs that this one lacks. Those that nobody has are left out;
-    where that cannot be said the item is refused as history_unavailable."""
+    """Asks the other nodes for the status of jobs that this node lacks. Jobs that no node has are
+    omitted, or get history_unavailable if a node that may have them does not respond."""
     found: dict[str, ItemResult] = {}
     if ASKED_BY in request.headers:
         return found
     left, silent = list(ids), []
     for peer in services.raft.consensus.peers():
         body = encode_json({"ids": left})
-        said = await _ask(request, services, session, peer, "POST", "/v1/jobs/status", body)
-        if said.status != 200:
-            silent.append(said.member_id)
+        reply = await _ask(request, services, session, peer, "POST", "/v1/jobs/status", body)
+        if reply.status != 200:
+            silent.append(reply.member_id)
             continue
-        found |= {item.id: item for item in _decode_items(said.body).items if item.ok}
+        found |= {item.id: item for item in _decode_items(reply.body).items if item.ok}
         left = [job_id for job_id in left if job_id not in found]
         if not left:
             return found
@@ -128,16 +134,16 @@ async def _ask(
     method: str,
     path: str,
     body: bytes | None = None,
-) -> Said:
-    nothing = Said(peer.id, 0)
+) -> PeerResponse:
+    nothing = PeerResponse(peer.id, 0)
     if not (peer.connected and "http" in peer.meta):
         return nothing
-    # The other node asks for a key as well, and shows what that one may see.
+    # The peer authenticates the caller's API key too, and applies its permissions.
     headers = {name: request.headers[name] for name in KEY_HEADERS if name in request.headers}
     headers[ASKED_BY] = services.raft.node_id
     if body is not None:
         headers["Content-Type"] = "application/json"
-    # Confirmed there too: a node that lags would show the job as it was before it ended.
+    # The read must be linearizable, or a lagging peer would show the job as unfinished.
     url = URL(api_url(peer.meta) + path, encoded=True)
     url = url.update_query(consistency="linearizable")
     timeout = aiohttp.ClientTimeout(total=ARCHIVE_SECONDS)
@@ -146,13 +152,13 @@ async def _ask(
             method, url, data=body, headers=headers, timeout=timeout
         ) as answer:
             kind = answer.headers.get("Content-Type", "application/json")
-            return Said(peer.id, answer.status, kind, await answer.read())
+            return PeerResponse(peer.id, answer.status, kind, await answer.read())
     except (aiohttp.ClientError, TimeoutError, OSError):
         return nothing
 
 
 def _who_may_have(services: Services, silent: Sequence[str]) -> str:
-    """Of the members that gave no answer, those that may have what this history lacks."""
+    """Names the unresponsive members that may have the history which this node lacks."""
     lacks = [gap.entries for gap in services.history.lacks]
     known = services.fetcher.known_to_lack
     return ", ".join(member for member in silent if without(lacks, known(member)))
@@ -161,5 +167,6 @@ def _who_may_have(services: Services, silent: Sequence[str]) -> str:
 def _unsure(who: str) -> ProblemError:
     return ProblemError(
         "history_unavailable",
-        f"this node's history is incomplete, and {who}, which may have the job, does not answer",
+        f"this node's history is incomplete, and {who}, which may have the job, does not "
+        "answer; try again later",
     )

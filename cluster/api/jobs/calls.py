@@ -1,4 +1,5 @@
-"""Jobs that functions call: judged as any other submission, by whoever their callers belong to."""
+"""Submits the child jobs that durable functions start with `ctx.call`. They pass the same checks as
+any submission, under the tenant of the calling job."""
 
 from __future__ import annotations
 
@@ -44,35 +45,45 @@ from quorate.wire import durable as wire
 from quorate.wire.parsing.job_fields import METADATA_MAX
 
 REFUSED = {
-    Rejected.NOT_READY: ("news", "something has ended meanwhile: look first"),
+    Rejected.NOT_READY: (
+        "news",
+        "something that the function waits for has ended; read the new steps first",
+    ),
     Rejected.FULL: (
         "steps_full",
         "the cluster has no room for results of steps until other functions have ended",
     ),
-    Rejected.CONFLICT: ("conflict", "another job has its unique key, or the function itself"),
+    Rejected.CONFLICT: (
+        "conflict",
+        "the unique key of the called job is held by another job or by the calling function",
+    ),
     Rejected.TOO_MANY: ("too_many_steps", f"a job has at most {wire.STEPS_MAX} steps and waits"),
     Rejected.TOO_LARGE: (
         "payload_too_large",
-        f"the results of one job have at most {wire.JOB_BYTES_MAX} bytes: store them elsewhere",
+        f"the step results of one job may have at most {wire.JOB_BYTES_MAX} bytes in "
+        "total: store them elsewhere",
     ),
     Rejected.MAILBOX_FULL: (
         "payload_too_large",
         "The mailbox has no room for more replies or state. Raise BeginAgain more often.",
     ),
     Rejected.MAILBOXES_FULL: ("steps_full", "The cluster has no room for replies or state now."),
-    Rejected.AFTER_REFUSED: ("again", "what came before it was refused: say it again"),
+    Rejected.AFTER_REFUSED: (
+        "again",
+        "an earlier step in this request was refused; send this one again",
+    ),
 }
 NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
 _read = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
 async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
-    """What the log is told of a call by a job in this queue, and what is to be booked for the new
-    job until then. Raises ProblemError."""
+    """Builds the `Call` for the log from a call by a job in `queue`. Also returns the quotas to
+    reserve until the call is committed. Raises ProblemError."""
     with as_job(services, queue, parse_job_id(move.job_id)):
         try:
             command = await _command(services, move)
-        except ProblemError as problem:  # the function hears nothing else of it
+        except ProblemError as problem:  # The function gets only the text, so add the field to it.
             where = (problem.pointer or "").removeprefix("/job").removeprefix("/")
             raise ProblemError(problem.code, f"{where}: {problem.detail}".lstrip(": ")) from None
         return command, quotas_of(services, 1, wanted_by(command.groups))
@@ -80,20 +91,20 @@ async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call
 
 @contextmanager
 def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
-    """A worker may run jobs of tenants that it does not belong to: what these call, wait for and
-    ask stays among them."""
+    """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
+    several tenants, and each job's calls, events and questions must stay within its own tenant."""
     who = WHO.get()
-    told = who._replace(label=f"job {caller}")
+    found = who._replace(label=f"job {caller}")
     tenant = services.data_keys.owner_of(queue)
     if not who.tenant and tenant != NO_TENANT:
         prefix = prefix_of(tenant)
         queues = frozenset((f"{prefix}*",))
         if who.queues and not prefix.startswith(who.beginnings):
-            # The key is for a part of the tenant's queues, and its jobs get no more than that.
+            # The worker's key is limited to some of the tenant's queues, and so are its jobs.
             queues = frozenset(each for each in who.queues if each.startswith(prefix)) or NO_QUEUE
         beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
-        told = told._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
-    token = WHO.set(told)
+        found = found._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
+    token = WHO.set(found)
     try:
         yield
     finally:
@@ -134,14 +145,15 @@ def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None
 
 
 def refused(code: int) -> wire.MoveAnswer:
-    if (told := REFUSED.get(Rejected(code))) is not None:
-        return wire.MoveAnswer(*told)
+    if (found := REFUSED.get(Rejected(code))) is not None:
+        return wire.MoveAnswer(*found)
     problem = refusal(Rejected(code))
     return wire.MoveAnswer(problem.code, problem.detail)
 
 
 async def call_again(services: Services, worker_id: int, move: wire.Move) -> wire.MoveAnswer:
-    """Other jobs that the new one has to do with are over, which only the history knows."""
+    """Retries a call that refers to finished jobs, after looking up their outcomes in the
+    history."""
     for _ in range(LOOKS_MAX):
         caller = wait_reasons.live_row(services.raft.state, parse_job_id(move.job_id))
         if caller is None:
@@ -156,11 +168,14 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
             return wire.MoveAnswer(problem.code, problem.detail)
         if (code := result.codes[0]) != Rejected.JOB_OVER:
             return refused(code) if code else wire.MoveAnswer()
-    return wire.MoveAnswer("overloaded", "the jobs that it has to do with end too fast")
+    return wire.MoveAnswer(
+        "overloaded",
+        "the jobs that this call refers to end faster than they can be looked up; try again",
+    )
 
 
 async def _end_of_holder(services: Services, call: Call) -> Record | None:
-    """How the job has ended that has the unique key, if it has."""
+    """Returns the outcome of the job that holds the call's unique key, if that job has ended."""
     keys = call.groups[0].unique_keys
     holder = views.key_holder(services.raft.state, keys[0]) if keys else 0
     if not holder:

@@ -1,4 +1,4 @@
-"""PATCH /v1/jobs/{job_id}: a job is changed before it runs."""
+"""PATCH /v1/jobs/{job_id}: changes a job that has not started yet."""
 
 from __future__ import annotations
 
@@ -32,11 +32,17 @@ from quorate.wire.jobs import JobPatchRequest, JobRequest
 
 routes = Routes("jobs")
 
-IF_MATCH = Header("If-Match", "The ETag of the job as it was read: 412 if it has changed since.")
+IF_MATCH = Header(
+    "If-Match",
+    "The job's ETag from an earlier read. The response is 412 if the job has changed since.",
+)
 REFUSED = {
-    Rejected.NOT_READY: "the job has started: only one that waits can be changed",
-    Rejected.FINISHED: "the job has ended: clone it to run it otherwise",
-    Rejected.IN_USE: "the job waits for others or for locks: its queue and time stay until then",
+    Rejected.NOT_READY: "the job has started, and only a pending job can be changed",
+    Rejected.FINISHED: "the job has ended; clone it to run it with other options",
+    Rejected.IN_USE: (
+        "the queue and start time of a job cannot be changed while it waits for other jobs "
+        "or for locks"
+    ),
 }
 BEGUN = (
     "The job has started: its function counts as running, also while it waits, so nothing was "
@@ -47,48 +53,51 @@ WANTS = Wants.__struct_fields__
 
 
 def _version_asked(request: web.Request) -> int:
-    """0: any. Raises ProblemError."""
+    """Returns the version in If-Match, or 0 for any. Raises ProblemError if it is malformed."""
     text = request.headers.get("If-Match", "*").strip()
     digits = text.removeprefix("W/").strip('"')
     if text == "*":
         return 0
     if not (digits.isascii() and digits.isdigit() and 0 < int(digits[:11]) <= COUNT_MAX):
-        raise ProblemError("validation", "If-Match takes the ETag of the job, or *")
+        raise ProblemError("validation", "If-Match must be the ETag of the job, or *")
     return int(digits)
 
 
-def _says_needs(said: JobPatchRequest) -> bool:
-    parts = (said.costs, said.release, *(getattr(said, name) for name in WANTS))
-    return said.keys is not UNSET or any(part is not None for part in parts)
+def _changes_needs(patch: JobPatchRequest) -> bool:
+    parts = (patch.costs, patch.release, *(getattr(patch, name) for name in WANTS))
+    return patch.keys is not UNSET or any(part is not None for part in parts)
 
 
-def _needs(said: JobPatchRequest, old: JobView) -> KeySet | None:
-    """All keys and wants that the job has from now on: what is not said stays, part by part. Raises
-    ProblemError."""
+def _needs(patch: JobPatchRequest, old: JobView) -> KeySet | None:
+    """Merges the patch into the job's keys and worker requirements. Fields that the patch omits
+    keep their values. Raises ProblemError."""
     named = {shown(key.name): key for key in old.keys}
-    values = {name: key.value for name, key in named.items()} if said.keys is UNSET else said.keys
+    values = {name: key.value for name, key in named.items()} if patch.keys is UNSET else patch.keys
     costs = {name: key.cost for name, key in named.items() if name in (values or {})}
-    keys = job_keys_of(values or {}, costs | (said.costs or {}))
-    wants = wants_of(said) or Wants()
-    kept = [name for name in WANTS if getattr(said, name) is None]
+    keys = job_keys_of(values or {}, costs | (patch.costs or {}))
+    wants = wants_of(patch) or Wants()
+    kept = [name for name in WANTS if getattr(patch, name) is None]
     if old.wants is not None and kept:
         wants = replace(wants, **{name: getattr(old.wants, name) for name in kept})
-    release = release_of(old.wants) if said.release is None else asked_release(said)
+    release = release_of(old.wants) if patch.release is None else asked_release(patch)
     if release != release_of(wants):
         wants = with_release(wants, release) or Wants()
     if old.wants is not None and (both := set(wants.requires) & set(wants.avoids)):
-        raise refuse(f"/avoids/{min(both)[0]}", "the job requires this, too: say what it avoids")
+        raise refuse(
+            f"/avoids/{min(both)[0]}",
+            "the job both requires and avoids this label; change `requires` or `avoids`",
+        )
     return KeySet(keys, wants if wants != Wants() else None) if keys or wants != Wants() else None
 
 
-def _notes(said: JobPatchRequest, old: JobView) -> bytes | None:
-    """The same for its notes; None: nothing is said of them."""
-    if said.description is UNSET and said.metadata is UNSET:
+def _notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
+    """Merges the patch into the job's description and metadata. Returns None if it sets neither."""
+    if patch.description is UNSET and patch.metadata is UNSET:
         return None
     notes = read_notes(old.notes)
     return text_of(
-        notes.description if said.description is UNSET else said.description,
-        notes.metadata if said.metadata is UNSET else said.metadata,
+        notes.description if patch.description is UNSET else patch.description,
+        notes.metadata if patch.metadata is UNSET else patch.metadata,
     )
 
 
@@ -103,26 +112,26 @@ def _notes(said: JobPatchRequest, old: JobView) -> bytes | None:
     problems=("conflict", "version_mismatch", "feature_level"),
 )
 async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
-    services, said, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
+    services, patch, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
     expected = _version_asked(call.request)
-    old = await find_job(services, job_id)  # nobody changes what is not for them
-    changes = retry_command(services, [], said, old).changes
+    old = await find_job(services, job_id)  # also checks that the caller may see the job
+    changes = retry_command(services, [], patch, old).changes
     wanted = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
     admit(services, wanted)
-    times = JobRequest(delay_seconds=said.delay_seconds, run_at=said.run_at)
-    is_told = _says_needs(said)
-    keys = _needs(said, old) if is_told else None
-    notes = _notes(said, old)
+    times = JobRequest(delay_seconds=patch.delay_seconds, run_at=patch.run_at)
+    changes_needs = _changes_needs(patch)
+    keys = _needs(patch, old) if changes_needs else None
+    notes = _notes(patch, old)
     if notes is not None:
         require_level(
             services.raft.feature_level, RELAYS, "changing descriptions and metadata needs"
         )
-    moved = said.delay_seconds is not None or said.run_at is not None
+    moved = patch.delay_seconds is not None or patch.run_at is not None
     require_level(services.raft.feature_level, SHARING, "changing jobs needs")
     now_ms = services.clock.now_ms()
     command = ChangeJob(
         job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
-        keys, is_told and keys is None, expected, notes,
+        keys, changes_needs and keys is None, expected, notes,
     )  # fmt: skip
     async with room_for_jobs(services, 0, wanted):
         result = await services.proposer.propose(command)

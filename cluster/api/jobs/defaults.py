@@ -59,11 +59,12 @@ _name_of = attrgetter("name")
 
 
 class Variant(Struct, frozen=True, eq=False, omit_defaults=True):
-    """What the workers of some queues have declared. Queue names are without the tenant.
+    """The task options that the workers of some queues declared. Queue names omit the tenant.
 
     `routes`: the declaring key may use both `default` and the declared queue, so jobs that name no
     queue may be moved there. `confined`: the key was limited to some queues, so the follow-up jobs
-    that it declared get no follow-ups from other declarations."""
+    that it declared get no follow-ups from other declarations.
+    """
 
     queues: tuple[str, ...]
     options: TaskOptions
@@ -86,7 +87,7 @@ def find_declaration(services: Services, tenant: str, task: str) -> Declaration 
 
 
 def variants_of(services: Services, tenant: str, task: str) -> Variants:
-    """Raises KeyMissing."""
+    """Returns the declared variants of a task. Raises KeyMissing if they cannot be decrypted."""
     row = find_declaration(services, tenant, task)
     if row is None:
         return ()
@@ -100,7 +101,8 @@ def variants_of(services: Services, tenant: str, task: str) -> Variants:
 
 
 def declared_since(services: Services, request: Any, since_ms: int) -> bool:
-    """Whether the task of a request, or of one of its follow-up jobs, was declared since then."""
+    """Returns whether the task of a request, or of one of its follow-up jobs, was declared at or
+    after `since_ms`."""
     tenant = WHO.get().tenant or tenant_and_queue(services, request.queue or DEFAULT_QUEUE)[0]
     rows = [find_declaration(services, owner, request.name or "") for owner in {tenant, ""}]
     follow_ups = filter(None, (request.on_success, request.on_failure))
@@ -110,7 +112,7 @@ def declared_since(services: Services, request: Any, since_ms: int) -> bool:
 
 
 def serving(variants: Variants, queue: str) -> Variant | None:
-    """The variant that applies in this queue."""
+    """Returns the variant that applies in this queue, if any."""
     for wanted in (queue, ANY):
         for variant in variants:
             if wanted in variant.queues:
@@ -147,7 +149,7 @@ def default_queue(services: Services, tenant: str, task: str, variants: Variants
 def _declared(
     services: Services, task: str, queue: str | None, unique_key: str | None = None
 ) -> tuple[str, str, Variant | None]:
-    """The tenant and the queue of a job, and the variant that applies to it."""
+    """Returns the tenant and the queue of a job, and the variant that applies to it."""
     tenant, name = (WHO.get().tenant, "") if queue is None else tenant_and_queue(services, queue)
     variants = variants_of(services, tenant, task)
     if queue is None:
@@ -194,8 +196,8 @@ def _given(kinds: tuple[type, ...]) -> frozenset[str]:
 
 
 def with_defaults(services: Services, request: R, only: Collection[str] | None = None) -> R:
-    """The request with the declared options that it leaves out, also in its follow-up jobs. If
-    `only` is given, no other options are filled in. Raises KeyMissing."""
+    """Returns the request with its missing options filled in from the declarations, also in its
+    follow-up jobs. If `only` is given, only those options are filled in. Raises KeyMissing."""
     if not has_declarations(services):
         return request
     changes = _changes(services, request, ())
@@ -236,8 +238,8 @@ def _changed(request: Any, changes: dict[str, Any]) -> Any:
 def _changes(
     services: Services, request: Any, chain: tuple[str, ...], *, may_extend: bool = True
 ) -> dict[str, Any]:
-    """The fields to set. `chain` has the tasks that this job follows. `may_extend`: whether the job
-    may get declared follow-up jobs."""
+    """Returns the fields to set on a request. `chain` lists the tasks that precede this follow-up
+    job. `may_extend` says whether the job may get declared follow-up jobs."""
     task, changes = request.name, dict[str, Any]()
     for name in FOLLOW_UPS:
         if (follow_up := getattr(request, name, None)) is not None:
@@ -251,7 +253,7 @@ def _changes(
         changes["queue"] = queue
     if variant is None:
         return changes
-    # What the principal has to write before a name to mean one of the job's tenant.
+    # The prefix that this principal needs in order to name something in the job's tenant.
     prefix = prefix_of(tenant).removeprefix(WHO.get().prefix)
     missing = _missing(variant, prefix).copy()
     for name in given_options(request):
@@ -279,7 +281,7 @@ def _missing(variant: Variant, prefix: str = "") -> dict[str, Any]:
 
 
 def _prefixed(options: TaskOptions | CallbackRequest, prefix: str) -> dict[str, Any]:
-    """Keys and locks belong to a tenant, like queues."""
+    """Returns the keys, costs and locks of `options` with the tenant's prefix on their names."""
     found: dict[str, Any] = {}
     for name, values in (("keys", options.keys), ("costs", options.costs)):
         if values:
@@ -290,8 +292,7 @@ def _prefixed(options: TaskOptions | CallbackRequest, prefix: str) -> dict[str, 
 
 
 def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> CallbackRequest:
-    """A tenant's declared follow-up job, with its names as a principal without a tenant writes
-    them."""
+    """Adds the tenant's prefix to the queues, keys and locks of a declared follow-up job."""
     prefix, queue = prefix_of(tenant), job.queue
     if queue is UNSET:
         task = job.name or ""
@@ -306,7 +307,8 @@ def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> Callbac
 
 
 def _allowed(job: CallbackRequest | None) -> CallbackRequest | None:
-    """A declared follow-up job without the jobs in queues that the submitter may not use."""
+    """Removes from a tree of declared follow-up jobs those in queues that the caller may not
+    use."""
     who = WHO.get()
     if job is None or not who.queues:
         return job
@@ -391,9 +393,9 @@ def follows_from_declarations(services: Services, spec: JobSpec, given: frozense
 
 
 def spec_with_defaults(services: Services, spec: JobSpec, given: frozenset[str]) -> JobSpec | None:
-    """`with_defaults` for the fast path, which has read its jobs without the state. `given` is what
-    `given_options` said of the request. None: the job needs a default that is not part of a spec,
-    so the ordinary server has to read it."""
+    """Applies `with_defaults` to a `JobSpec`, for the fast path. `given` is the result of
+    `given_options` for the request. Returns None if the job needs a default that a spec cannot
+    hold; the ordinary route then handles the request."""
     prefix = WHO.get().prefix
     asked = spec.queue.removeprefix(prefix) if "queue" in given else None
     _, queue, variant = _declared(services, spec.name, asked)

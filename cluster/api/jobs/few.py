@@ -1,4 +1,5 @@
-"""One job or a small batch, as fast connections take them: first read, then submitted."""
+"""The fast path for submissions: parses and submits one job or a small batch that arrived on a fast
+connection, without aiohttp."""
 
 from __future__ import annotations
 
@@ -34,15 +35,19 @@ from quorate.wire.parsing.references import EXPLICIT
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
 
-UNLIKE_BYTES_MAX = 64 << 10  # of jobs of which each may have to be looked at
-# The groups, the first request of each, and what stands beside each job. No group: not for here.
+UNLIKE_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
+# The groups, the first request of each group, and each job's keys and notes. An empty list of
+# groups means that the fast path cannot handle the request.
 Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[Said]]
 
 
 class FewJobs(Struct, array_like=True):
-    """All of them are good. `size` is that of the body in bytes, `fingerprint` belongs to the
-    request's key. `notes` stand behind them in the log. `given` names the options that the request
-    of each group sets itself, so that the node can fill in those that its task declares."""
+    """A parsed submission whose jobs are all valid.
+
+    `size` is the body's size in bytes, and `fingerprint` is its checksum for the idempotency key.
+    `notes` follows the submission in the log. `given` names the options that each group sets
+    explicitly, so that the node can fill in the others from the task's declaration.
+    """
 
     head: Head
     groups: list[JobGroup]
@@ -55,15 +60,16 @@ class FewJobs(Struct, array_like=True):
 def read_few(
     head: Head, body: bytes, now_ms: int, settings: Settings, *, needs_given: bool = True
 ) -> FewJobs | None:
-    """None when the body is too long, or a job is bad, linked to others, or has a unique key or
-    keys: the ordinary server sees to these. Raises ProblemError for the same reason."""
+    """Parses a submission for the fast path. Returns None or raises ProblemError if the ordinary
+    route must handle it: the body is too long, or a job is invalid, is linked to other jobs, or has
+    a unique key or keys."""
     if len(body) > settings.request_max_bytes:
         return None
     if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_markers`
         return None
     read = _lone if head.path == LONE else _batch
-    groups, requests, said = read(body, now_ms, settings)
-    for each in said:
+    groups, requests, extras = read(body, now_ms, settings)
+    for each in extras:
         if each is not None and not (type(each) is Noted and each.keys is None):
             return None
     for group in groups:
@@ -73,7 +79,7 @@ def read_few(
         return None
     is_repeatable = bool(head.request_key)
     fingerprint = fingerprint_of(f"POST {head.path}", body) if is_repeatable else 0
-    notes = note_jobs(said) if any(said) else None
+    notes = note_jobs(extras) if any(extras) else None
     given = [*map(given_options, requests)] if needs_given else None
     return FewJobs(head, groups, len(body), fingerprint, notes, given)
 
@@ -91,13 +97,13 @@ def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
     grouped = at_once(grouping) if len(body) <= UNLIKE_BYTES_MAX else at_once_if_short(grouping)
     if grouped is None or grouped.errors:
         return [], (), ()
-    said = [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
-    return grouped.groups, grouped.heads, said
+    extras = [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
+    return grouped.groups, grouped.heads, extras
 
 
 def fill_defaults(services: Services, few: FewJobs) -> bool:
-    """Gives the jobs the options that their tasks declare. False: the ordinary server must do it.
-    Raises KeyMissing."""
+    """Fills in the options that the jobs' tasks declare. Returns False if only the ordinary route
+    can do so. Raises KeyMissing."""
     if few.given is None or not has_declarations(services):
         return True
     for place, (group, given) in enumerate(zip(few.groups, few.given, strict=True)):
@@ -109,15 +115,17 @@ def fill_defaults(services: Services, few: FewJobs) -> bool:
 
 
 def submit_few(services: Services, few: FewJobs) -> Submitting:
-    """As the routes do, without waiting. Raises what the edge knows how to refuse, and then nothing
-    was done."""
+    """Admits and proposes the jobs, and returns a future for the result. If this function raises an
+    exception, nothing was submitted."""
     wanted = wanted_by(few.groups)
     admit(services, wanted)
     quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas:
         return _propose(services, few)
-    if not services.under_way.book(quotas):  # which the ordinary server waits for
-        raise ProblemError("quota_exceeded", "others have to end first")
+    if not services.under_way.book(quotas):  # The ordinary route waits for the quota.
+        raise ProblemError(
+            "quota_exceeded", "concurrent submissions have reserved the remaining quota; try again"
+        )
     try:
         future = _propose(services, few)
     except BaseException:

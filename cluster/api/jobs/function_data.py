@@ -47,7 +47,7 @@ _scans: OrderedDict[int, _Scan] = OrderedDict()
 async def with_data_quoted(
     services: Services, spec: JobSpec, payload: bytes, move: wire.Move
 ) -> wire.Move:
-    """A `call` or `again` move without the text references that came from the function's data.
+    """Quotes the text references in a `call` or `again` move that came from the function's data.
     `spec` and `payload` are those of the function's job."""
     text = bytes(move.value) if isinstance(move.value, Raw) else b""
     if not references.has_text_reference(text):
@@ -58,7 +58,7 @@ async def with_data_quoted(
 
 
 def _in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
-    """The names that reached the function as text, because they were not expanded for it."""
+    """Returns the secret names that the payload mentions but that were not expanded in it."""
     expanded = dict.fromkeys(granted_names(services, spec, payload), b"")
     return references.mentioned_in(references.filled(payload, expanded))
 

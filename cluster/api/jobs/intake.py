@@ -1,7 +1,7 @@
-"""Requests, whose rules are kept, to what the machine is told.
+"""Converts validated job requests into the `JobGroup`s that commands carry.
 
-Everything that depends on the clock is computed here, so the log carries instants and never
-formulas. Does not propose anything.
+Everything that depends on the clock is computed here, so the log holds absolute timestamps. This
+module does not propose anything.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ from quorate.wire.parsing.payload import ABSENT, NULL, given
 from quorate.wire.parsing.references import respelled
 from quorate.wire.schedules import ScheduleRequest
 
-# What helps against a payload that is too large. Clients store those of jobs and workflows alone.
+# Advice for a payload that is too large. Clients can offload only job and workflow payloads.
 BY_STORE = "set QUORATE_LARGE_OUTPUTS"
-BY_ADDRESS = "keep the data elsewhere, and let the payload say where"
-INSTANT_MS_END = 253_076_227_200_000  # 9989-09-01: what has a date in every zone
-PAST_SLACK_MS = 1_000  # a run_at of "now" has aged by the way here
+BY_ADDRESS = "store the data elsewhere and put its address in the payload"
+INSTANT_MS_END = 253_076_227_200_000  # 9989-09-01; earlier times are valid in every time zone
+PAST_SLACK_MS = 1_000  # allows for the transit time of a run_at of "now"
 PRIORITIES = {"critical": 1, "high": 3, "normal": 5, "low": 8}
 ON_CONFLICT = {
     "return": ON_CONFLICT_RETURN,
@@ -71,7 +71,8 @@ ON_CONFLICT = {
     "in_order": ON_CONFLICT_IN_ORDER,
     "in_strict_order": ON_CONFLICT_IN_STRICT_ORDER,
 }
-# Of payloads that are looked through, at some 20 ms a MiB. A group costs as much as 1 KiB.
+# Grouping yields after this many bytes of work. Checking payloads takes about 20 ms per MiB, and
+# creating a group costs as much as 1 KiB.
 BYTES_AT_ONCE, GROUP_COSTS_BYTES, PRIORITY_COSTS_BYTES = 64 << 10, 1 << 10, 64
 decode_job = BodyDecoder(JobRequest, optional=False).decode
 DEFAULT_RETRY = RetrySpec()
@@ -83,15 +84,16 @@ Definition = JobRequest | ScheduleRequest | LaterRequest
 
 
 def ms(seconds: float) -> int:
-    """Whole milliseconds; anything above zero stays above zero."""
+    """Converts seconds to whole milliseconds. A positive value never becomes 0."""
     return round(seconds * 1000) or (1 if seconds > 0 else 0)
 
 
 def instant_ms(instant: datetime, pointer: str) -> int:
-    """Epoch milliseconds, negative before 1970. Raises ProblemError for what no answer can show."""
+    """Converts a datetime to epoch milliseconds, which are negative before 1970. Raises
+    ProblemError if the date is too far in the future to be shown."""
     epoch_ms = round(instant.timestamp() * 1000)
     if epoch_ms >= INSTANT_MS_END:
-        raise refuse(pointer, "this moment lies beyond the year 9989")
+        raise refuse(pointer, "this time is beyond the year 9989; choose an earlier one")
     return epoch_ms
 
 
@@ -101,48 +103,51 @@ def priority_of(value: int | str | UnsetType | None) -> int:
     return value if isinstance(value, int) else PRIORITIES[value]
 
 
-def payload_of(payload: Raw | UnsetType, settings: Settings, cure: str = BY_ADDRESS) -> bytes:
+def payload_of(payload: Raw | UnsetType, settings: Settings, advice: str = BY_ADDRESS) -> bytes:
     """The payload's JSON text. Raises ProblemError when it is larger than the limit."""
     if payload is UNSET:
         return ABSENT
     text = given(bytes(payload))
-    check_payload(text, settings, cure)
+    check_payload(text, settings, advice)
     return text
 
 
-def check_payload(text: bytes, settings: Settings, cure: str = BY_ADDRESS) -> None:
-    """Raises ProblemError for one that is too large or too deep."""
+def check_payload(text: bytes, settings: Settings, advice: str = BY_ADDRESS) -> None:
+    """Raises ProblemError if the payload is too large or nested too deeply."""
     size, bytes_max = len(text), settings.payload_max_bytes
     if size > bytes_max:
-        told = f"the payload has {size} bytes; {bytes_max} are allowed: {cure}"
-        raise ProblemError("payload_too_large", told, pointer="/payload")
+        message = f"the payload has {size} bytes; {bytes_max} are allowed: {advice}"
+        raise ProblemError("payload_too_large", message, pointer="/payload")
     if is_too_deep(text):
         raise refuse("/payload", f"this is nested too deeply: {NESTED_MAX} levels are allowed")
 
 
 def name_of(request: Definition) -> str:
-    """The task's name: given, or `command` for the shorthand."""
+    """Returns the task name, which is `command` for a request that uses the `command` shorthand."""
     if request.command is not None:
         return "command"
-    assert isinstance(request.name, str)  # by the rules of the request
+    assert isinstance(request.name, str)  # guaranteed by request validation
     return check_label(request.name, "/name")
 
 
 def tags_of(request: Definition) -> tuple[str, ...]:
-    """Those given. The shorthand runs task `command`, so a name beside it is for people: a tag."""
+    """Returns the request's tags. With the `command` shorthand, `name` becomes a tag too."""
     tags = [check_label(tag, f"/tags/{n}") for n, tag in enumerate(request.tags or ())]
     if request.command is not None and isinstance(request.name, str):
         name = check_label(request.name, "/name")
         if name != "command" and name not in tags:
             tags.append(name)
     if len(tags) > TAGS_MAX:
-        raise refuse("/tags", f"{TAGS_MAX} tags are allowed, and the name beside `command` is one")
+        raise refuse(
+            "/tags",
+            f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
+        )
     return tuple(tags)
 
 
-def definition_payload(request: Definition, settings: Settings, cure: str = BY_STORE) -> bytes:
+def definition_payload(request: Definition, settings: Settings, advice: str = BY_STORE) -> bytes:
     if request.command is None:
-        return payload_of(request.payload, settings, cure)
+        return payload_of(request.payload, settings, advice)
     text = _command_payload(request.command)
     check_payload(text, settings)
     return text
@@ -161,7 +166,7 @@ def retry_of(request: RetryRequest) -> RetrySpec:
 
 
 def spec_of(request: Definition, settings: Settings) -> JobSpec:
-    """What like jobs share. Raises ProblemError."""
+    """Builds the `JobSpec` that jobs with these options share. Raises ProblemError."""
     timeout_seconds = request.timeout_seconds
     if timeout_seconds is None:
         timeout_seconds = settings.job_timeout_seconds
@@ -178,19 +183,23 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
 
 
 def due_ms(request: JobRequest, now_ms: int) -> int:
-    """When the job is due, 0 for now."""
+    """Returns the job's start time in epoch milliseconds, or 0 if the job is due now."""
     if request.run_at is None:
         return now_ms + ms(request.delay_seconds) if request.delay_seconds else 0
     run_at_ms = instant_ms(request.run_at, "/run_at")
     if run_at_ms < now_ms - PAST_SLACK_MS:
-        raise refuse("/run_at", "this moment has passed")
+        raise refuse(
+            "/run_at", "this moment has passed; give a future time, or omit run_at to start now"
+        )
     return run_at_ms if run_at_ms > now_ms else 0
 
 
 def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
-    """A group without jobs yet: what `request` and all its likes have in common."""
+    """Builds an empty group with the options of `request`."""
     if request.schedule is not None:
-        raise refuse("/schedule", "a schedule is created alone: POST /v1/schedules")
+        raise refuse(
+            "/schedule", "a schedule cannot be created here; create it with POST /v1/schedules"
+        )
     run_at_ms = due_ms(request, now_ms)
     starts_ms = run_at_ms or now_ms
     group = JobGroup(
@@ -214,8 +223,8 @@ def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
 
 
 def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedGroup:
-    """The group with what the request says of other jobs. What those it waits for have come to is
-    looked up later."""
+    """Adds the request's dependencies, locks and follow-up jobs to the group. The outcomes of the
+    dependencies are looked up later."""
     waits_for: list[Dependency] = []
     for place, job_id in enumerate(request.depends_on or ()):
         try:
@@ -226,7 +235,7 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
     queue_timeout_s = request.queue_timeout_seconds
     waits = bool(waits_for or request.locks)
     if waits and queue_timeout_s is not None:
-        fields["expires_at_ms"] = 0  # counts from when it no longer waits for others
+        fields["expires_at_ms"] = 0  # The queue timeout starts when the wait ends.
     return LinkedGroup(
         **fields,
         depends_on=tuple(waits_for),
@@ -238,7 +247,7 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
 
 
 def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) -> Callback | None:
-    """Of a `CallbackRequest`, or of another job that is told how one ended."""
+    """Builds the `Callback` for a follow-up or undo job, which receives another job's outcome."""
     if request is None:
         return None
     follows = request if isinstance(request, CallbackRequest) else CallbackRequest()
@@ -260,23 +269,27 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
 
 
 def opening_of(payload: bytes) -> bytes:
-    """A payload up to where the field `job` is added to it. Raises ProblemError for one that has no
-    room for it."""
+    """Returns the payload without its closing brace, ready for the field `job` to be appended.
+    Raises ProblemError if the payload is not an object or already has that field."""
     if payload == ABSENT:
         return b"{"
     try:
         fields = _fields_of(payload)
     except msgspec.DecodeError:
         raise refuse(
-            "/payload", "this must be an object: the field `job` is added, which tells of the other"
+            "/payload",
+            "this must be an object, because the field `job` with the other job's "
+            "outcome is added to it",
         ) from None
     if "job" in fields:
-        raise refuse("/payload/job", "this field will tell of the other job: use another name")
+        raise refuse(
+            "/payload/job", "this field is reserved for the other job's outcome: use another name"
+        )
     return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 
 
 def group_alone(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
-    """The group of one job. Raises ProblemError."""
+    """Builds a group that contains just this job. Raises ProblemError."""
     group = group_of(request, now_ms, settings)
     payload = definition_payload(request, settings)
     if request.traceparent is not None:
@@ -288,7 +301,8 @@ def group_alone(request: JobRequest, now_ms: int, settings: Settings) -> JobGrou
 
 
 def _unique_ttl_ms(request: JobRequest, settings: Settings) -> int:
-    """How long the unique key outlives its job, so that a late retry is still the same job."""
+    """Returns how long the unique key outlives its job, so that a late retry is deduplicated. For
+    modes that run one job after another, it returns `delay_max_seconds` in ms."""
     if ON_CONFLICT[request.on_conflict] in FOLLOWING:
         return ms(request.delay_max_seconds or 0)
     ttl_s = request.unique_ttl_seconds
@@ -301,37 +315,38 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
         return unnamed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
     expires_ms = instant_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
-        raise refuse("/expires_at", "this moment must come after the job is due")
+        raise refuse("/expires_at", "this time must be later than the job's start time")
     return expires_ms
 
 
 def _deadline_ms(request: JobRequest, now_ms: int, starts_ms: int) -> int:
     deadline_ms = now_ms + ms(request.total_timeout_seconds or 0)
     if deadline_ms <= starts_ms:
-        raise refuse("/total_timeout_seconds", "this time is over before the job is due")
+        raise refuse(
+            "/total_timeout_seconds", "this timeout would expire before the job is due; increase it"
+        )
     return deadline_ms
 
 
 def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     requests: Sequence[JobRequest | ProblemError] | SentAlike, now_ms: int, settings: Settings
 ) -> Generator[None, None, Grouped]:
-    """Consecutive like jobs share a group, also if their priorities differ. Errors are collected,
-    they hurt nobody else. Others may run where it yields.
+    """Groups consecutive jobs that have the same options, apart from priority. An invalid job gets
+    its own error and does not affect the others. Yields so that other tasks can run.
 
-    The loop body for a job like the one before is the hottest code of the edge: payload, command
-    and key are taken out of the request, then one comparison in C tells whether anything else
-    differs.
+    The loop is the API's hottest code. It takes payload, command and unique key out of each
+    request, so that one comparison in C shows whether the rest equals the previous request.
     """
     grouped = Grouped()
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
     if (alike := (yield from take_alike(grouped, requests, unchecked_max))) is not None:
-        return _group_alike(grouped, *alike, now_ms, settings)
+        return _group_homogeneous(grouped, *alike, now_ms, settings)
     requests = requests.apart() if isinstance(requests, SentAlike) else requests
     head: JobRequest | None = None
     payloads: list[bytes] = []
     keys: list[str] | None = None
     priorities: bytearray | None = None  # of the last group, if they differ
-    looked_at = 0
+    work_bytes = 0
     for position, request in enumerate(requests):
         if isinstance(request, ProblemError):
             errors[position] = request
@@ -344,20 +359,20 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
         if key is not None:
             request.unique_key = "+"
         if request != head:
-            is_like, said = False, request.keys
+            is_like, job_keys = False, request.keys
             if request.traceparent is not None:
                 payload = _with_origin(payload, request)
-                is_like = said is None and request == head
-            if said is not None:
-                request.keys = None  # mostly nothing else differs
-                is_like = request == head and are_labels(said)
-            if is_like and said is not None:
-                looked_at += PRIORITY_COSTS_BYTES * len(said)
-                grouped.keys[position] = said
-            elif said is not None or is_keyed(request):
-                request.keys = said
+                is_like = job_keys is None and request == head
+            if job_keys is not None:
+                request.keys = None  # usually only the keys differ
+                is_like = request == head and are_labels(job_keys)
+            if is_like and job_keys is not None:
+                work_bytes += PRIORITY_COSTS_BYTES * len(job_keys)
+                grouped.keys[position] = job_keys
+            elif job_keys is not None or is_keyed(request):
+                request.keys = job_keys
                 try:
-                    looked_at += GROUP_COSTS_BYTES
+                    work_bytes += GROUP_COSTS_BYTES
                     grouped.keys[position] = only_keys(request) or said_of(request)
                 except ProblemError as error:
                     errors[position] = error
@@ -366,14 +381,14 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 is_like = request == head
             if not is_like and head is not None and _is_like(request, head, grouped.groups):
                 is_like = True
-                looked_at += PRIORITY_COSTS_BYTES
+                work_bytes += PRIORITY_COSTS_BYTES
                 if priorities is None:
                     priorities = bytearray([grouped.groups[-1].spec.priority]) * len(payloads)
             if not is_like:
-                looked_at += GROUP_COSTS_BYTES
-            if looked_at > BYTES_AT_ONCE:
+                work_bytes += GROUP_COSTS_BYTES
+            if work_bytes > BYTES_AT_ONCE:
                 yield
-                looked_at = 0
+                work_bytes = 0
             if not is_like:
                 try:
                     require_rules(request)
@@ -390,10 +405,10 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
         if text == ABSENT and payload is not UNSET:
             text = NULL
         if len(text) > unchecked_max:
-            looked_at += len(text)
-            if looked_at > BYTES_AT_ONCE:
+            work_bytes += len(text)
+            if work_bytes > BYTES_AT_ONCE:
                 yield
-                looked_at = 0
+                work_bytes = 0
             try:
                 check_payload(text, settings, BY_STORE)
             except ProblemError as error:
@@ -418,10 +433,10 @@ def _group_of_plain(head: JobRequest, now_ms: int, settings: Settings) -> JobGro
     return group_of(head, now_ms, settings)
 
 
-def _group_alike(
+def _group_homogeneous(
     grouped: Grouped, head: JobRequest, payloads: list[bytes], now_ms: int, settings: Settings
 ) -> Grouped:
-    """Of jobs that are all like this one."""
+    """Builds the single group of a homogeneous batch, whose jobs all have the options of `head`."""
     places = range(len(payloads))
     try:
         group = _group_of_plain(head, now_ms, settings)
@@ -433,15 +448,15 @@ def _group_alike(
 
 
 def _with_origin(payload: Raw | UnsetType, request: JobRequest) -> Raw:
-    """The payload with the trace, which then makes no difference between jobs."""
+    """Moves the trace context from the request into the payload, so it does not split groups."""
     text = ABSENT if payload is UNSET else given(bytes(payload))
     traceparent, request.traceparent = request.traceparent or "", None
     return Raw(with_origin(text, traceparent))
 
 
 def _is_like(request: JobRequest, head: JobRequest, groups: list[JobGroup]) -> bool:
-    """Whether it differs, as it does, in its priority alone from the head of the last group. Jobs
-    with unique keys, or linked to others, stay apart."""
+    """Returns whether `request` differs from `head` only in its priority. Jobs with unique keys or
+    links to other jobs never share a group across priorities."""
     if request.priority == head.priority:
         return False
     if head.unique_key is not None or type(groups[-1]) is not JobGroup:
@@ -453,7 +468,7 @@ def _is_like(request: JobRequest, head: JobRequest, groups: list[JobGroup]) -> b
 
 
 def _mix(groups: list[JobGroup], priorities: bytearray | None) -> None:
-    """The last group is complete, and these are the priorities of its jobs."""
+    """Turns the last group into a `MixedGroup` if its jobs have different priorities."""
     if priorities is not None:
         last = groups[-1]
         groups[-1] = MixedGroup(

@@ -1,8 +1,8 @@
-"""How the unique key of a job stands in the table of all keys: with the name of its task."""
+"""The stored form of a unique key: the key followed by the name of its task."""
 
 from __future__ import annotations
 
-BETWEEN = "\n"  # no key and no name has one
+BETWEEN = "\n"  # cannot occur in a key or a task name
 
 
 def stored_key(key: str, name: str) -> str:
@@ -10,5 +10,5 @@ def stored_key(key: str, name: str) -> str:
 
 
 def shown_key(stored: str) -> str:
-    """The key as it was given; older releases stored it like that."""
+    """Returns the unique key without the task name. Older releases stored keys in this form."""
     return stored.partition(BETWEEN)[0]

@@ -1,4 +1,5 @@
-"""Keys and notes of jobs: what stands behind a submission in the log."""
+"""Builds the commands that follow a submission in the log and attach keys and notes (description
+and metadata) to its jobs."""
 
 from __future__ import annotations
 
@@ -16,37 +17,39 @@ from cluster.machine.jobs.keys.table import KeyColumns, KeyCommand, KeyJobs, Key
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.levels import RELAYS, SHARING
 
-# What a job says of keys: only their values, by name, or more than that; None: nothing.
+# A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
 Keyed = Mapping[str, str] | KeySet | None
 Said = Keyed | Noted
 Beside = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 
-def beside_jobs(services: Services, said: Sequence[Said]) -> Steps[Beside]:
-    """What goes into the log behind a submission whose jobs say this, in its order. Raises
-    ProblemError."""
-    if Noted not in set(map(type, said)):
-        return [(yield from _key_jobs(services, cast(Sequence[Keyed], said)))] if any(said) else []
+def beside_jobs(services: Services, extras: Sequence[Said]) -> Steps[Beside]:
+    """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
+    job, in submission order. Raises ProblemError."""
+    if Noted not in set(map(type, extras)):
+        return (
+            [(yield from _key_jobs(services, cast(Sequence[Keyed], extras)))] if any(extras) else []
+        )
     require_notes(services)
-    keys = [each.keys if isinstance(each, Noted) else each for each in said]
+    keys = [each.keys if isinstance(each, Noted) else each for each in extras]
     yield
-    notes = note_jobs(said)
+    notes = note_jobs(extras)
     yield
     keyed: Beside = [(yield from _key_jobs(services, keys))] if any(keys) else []
     return [*keyed, notes]
 
 
 def require_notes(services: Services) -> None:
-    """Raises ProblemError."""
+    """Raises ProblemError if the feature level is too low for descriptions and metadata."""
     require_level(services.raft.feature_level, RELAYS, "descriptions and metadata of jobs need")
 
 
-def note_jobs(said: Sequence[Said]) -> NoteJobs:
-    """What these jobs say of notes."""
+def note_jobs(extras: Sequence[Said]) -> NoteJobs:
+    """Builds the command that attaches these jobs' notes. Equal notes are stored once."""
     texts: dict[bytes, int] = {}
     column = [
         texts.setdefault(each.notes, len(texts) + 1) if isinstance(each, Noted) else 0
-        for each in said
+        for each in extras
     ]
     return NoteJobs(list(texts), column)
 

@@ -1,4 +1,4 @@
-"""Names that users give, and how a request is refused for one."""
+"""Validates the names that users give to tasks, queues and tags."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def refuse(pointer: str, detail: str) -> ProblemError:
 
 
 def check_label(value: str, pointer: str) -> str:
-    """Names of tasks, queues and tags: printable, nothing at the ends that nobody sees."""
+    """Returns the name if it is printable and has no surrounding whitespace, or raises an error."""
     if not is_label(value):
-        raise refuse(pointer, "write printable characters without blanks at the ends")
+        raise refuse(pointer, "use only printable characters, without leading or trailing spaces")
     return value

@@ -1,6 +1,8 @@
-"""Submissions that name jobs to wait for.
+"""Submits jobs that depend on other jobs.
 
-The machine forgets what has ended, so the leader says how it ended, out of its history."""
+The state machine forgets finished jobs, so the leader looks up their outcomes in its history and
+includes them in the command.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,12 @@ from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
 from cluster.machine.levels import SHARING
 from cluster.machine.results import Rejected, Result
 
-LOOKS_MAX = 5  # a job may end between the look and the log entry
+LOOKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
 
 
 class UnknownJobs(ProblemError):
-    """Some jobs of a submission wait for others that nobody knows: what is wrong with each, by its
-    place among them. None was created."""
+    """Some submitted jobs depend on unknown jobs, so no job was created. Holds the error of each
+    such job by its position in the submission."""
 
     def __init__(self, refused: Mapping[int, ProblemError]) -> None:
         first = next(iter(refused.values()))
@@ -33,7 +35,8 @@ class UnknownJobs(ProblemError):
         self._refused = refused
 
     def among(self, pointer: str, places: Sequence[int]) -> ProblemError:
-        """The same for a list at `pointer`, in which they stand at these places."""
+        """Returns the errors with JSON pointers into the request's list at `pointer`. `places` maps
+        positions in the submission to positions in that list."""
         first, *others = (
             PointedError(f"{pointer}/{places[number]}{problem.pointer}", problem.detail)
             for number, problem in self._refused.items()
@@ -52,31 +55,35 @@ async def submit_linked(
     result: Result = Rejected.FINISHED
     for _ in range(LOOKS_MAX):
         known: dict[int, Dependency] = {}
-        told, slices = list[LinkedGroup](), Slices(services.clock)
+        resolved, slices = list[LinkedGroup](), Slices(services.clock)
         count, unknown = 0, dict[int, ProblemError]()
         for group in groups:
             try:
-                told.append(await with_known_jobs(services, group, known))
+                resolved.append(await with_known_jobs(services, group, known))
             except ProblemError as problem:
                 unknown |= dict.fromkeys(range(count, count + len(group.payloads)), problem)
             count += len(group.payloads)
             await slices.step()
         if unknown:
             raise UnknownJobs(unknown)
-        result = await services.submissions.submit_alone(SubmitLinked(told, *key), *beside)
+        result = await services.submissions.submit_alone(SubmitLinked(resolved, *key), *beside)
         if result is not Rejected.FINISHED:
             return result
-    raise ProblemError("overloaded", "the jobs to wait for end faster than they can be looked up")
+    raise ProblemError(
+        "overloaded", "the jobs in depends_on end faster than they can be looked up; try again"
+    )
 
 
 def require_links(services: Services) -> None:
-    require_level(services.raft.feature_level, SHARING, "jobs that have to do with others need")
+    require_level(
+        services.raft.feature_level, SHARING, "dependencies, locks and follow-up jobs need"
+    )
 
 
 async def with_known_jobs(
     services: Services, group: JobGroup, known: dict[int, Dependency]
 ) -> LinkedGroup:
-    """The group with what is known of the jobs that it waits for."""
+    """Returns the group as a `LinkedGroup`, with the outcomes of its finished dependencies."""
     if not isinstance(group, LinkedGroup):
         fields = (getattr(group, name) for name in JobGroup.__struct_fields__)
         return LinkedGroup(*fields)
@@ -84,11 +91,11 @@ async def with_known_jobs(
         return group
     for place, each in enumerate(group.depends_on):
         if each.job_id not in known:
-            known[each.job_id] = await _look(services, each.job_id, place)
+            known[each.job_id] = await _resolve_dependency(services, each.job_id, place)
     return replace(group, depends_on=tuple(known[each.job_id] for each in group.depends_on))
 
 
-async def _look(services: Services, job_id: int, place: int) -> Dependency:
+async def _resolve_dependency(services: Services, job_id: int, place: int) -> Dependency:
     try:
         view = await find_job(services, job_id)
     except ProblemError as problem:

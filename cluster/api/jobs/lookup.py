@@ -1,7 +1,7 @@
-"""Finding jobs: live ones in the state, finished ones in this node's history.
+"""Finds and lists jobs: live ones in the replicated state, finished ones in this node's history.
 
-One job at most stands in several places (a revived one is live and still in history as failed);
-the state is right then.
+A retried dead letter is in both places: live in the state and failed in the history. The state
+takes precedence.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ T = TypeVar("T")
 LIVE_STATUSES = ("", "pending", "running")
 DEAD_STATUSES = ("", "failed")
 FINISHED_STATUSES = ("", "completed", "failed", "cancelled", "skipped")
-PAGE_BYTES_MAX = 4 << 20  # payloads and results in one answer; the next page has the rest
-ID_DIGITS_MAX = 18  # more than any sequence reaches, less than 64 bits
+PAGE_BYTES_MAX = 4 << 20  # limits the payloads and results in one page
+ID_DIGITS_MAX = 18  # fits in 64 bits, and no real id is longer
 ID_MAX = 10**ID_DIGITS_MAX
 
 STATE_OF = {name: state for state, name in lifecycle.STATUS.items() if name not in LIVE_STATUSES}
@@ -50,7 +50,7 @@ _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
 
 
 def finished_view(row: FinishedJob) -> JobView:
-    """A row of the history as the view that live jobs have, too."""
+    """Converts a history row to the `JobView` type that live jobs use."""
     view = JobView(
         row.job_id,
         _decode_spec(row.spec),
@@ -92,8 +92,8 @@ def finished_view(row: FinishedJob) -> JobView:
 def unknown_job(
     job_id: object, *, is_known: bool = False, is_complete: bool = True
 ) -> ProblemError:
-    """`is_known`: the id was given once, so another node's history may have the job. With
-    `is_complete` this node's has all that is kept."""
+    """Builds the unknown_job error. `is_known` means that the id was once issued, so another node's
+    history may have the job. `is_complete` means that this node's history has no gaps."""
     text = f"no job has the id {job_id!s:.40}"
     if not is_known:
         return ProblemError("unknown_job", text)
@@ -104,7 +104,7 @@ def unknown_job(
 
 
 def job_id_of(text: str | int) -> int | None:
-    """The id behind a text from outside; None for what can be none."""
+    """Parses a job id from user input. Returns None if the input is not a valid id."""
     if isinstance(text, int):
         return text if 0 < text < ID_MAX else None
     if text.isascii() and text.isdigit() and len(text) <= ID_DIGITS_MAX:
@@ -113,7 +113,7 @@ def job_id_of(text: str | int) -> int | None:
 
 
 def parse_job_id(text: str | int) -> int:
-    """As `job_id_of`. Raises unknown_job for what can be none."""
+    """Parses a job id from user input. Raises unknown_job if the input is not a valid id."""
     job_id = job_id_of(text)
     if job_id is None:
         raise unknown_job(text)
@@ -121,7 +121,7 @@ def parse_job_id(text: str | int) -> int:
 
 
 def parse_worker_id(text: str) -> int:
-    """`w7` to 7. Raises unknown_worker."""
+    """Parses a worker id such as `w7` into its number. Raises unknown_worker."""
     digits = text[1:]
     known = text.startswith("w") and digits.isascii() and digits.isdigit()
     if not known or len(digits) > ID_DIGITS_MAX:
@@ -130,7 +130,8 @@ def parse_worker_id(text: str) -> int:
 
 
 async def find_job(services: Services, job_id: int) -> JobView:
-    """The job, wherever it is. Raises unknown_job, also for one that is not for who asks."""
+    """Finds a job in the state or the history. Raises unknown_job, also if the caller may not see
+    the job's queue."""
     view = await _find(services, job_id)
     if not WHO.get().sees(view.spec.queue):
         raise unknown_job(job_id)
@@ -138,7 +139,7 @@ async def find_job(services: Services, job_id: int) -> JobView:
 
 
 async def require_seen(services: Services, job_id: int) -> None:
-    """Before something is done to a job without a look at it. Raises unknown_job."""
+    """Raises unknown_job if the caller's API key is limited to queues other than the job's."""
     if WHO.get().queues:
         await find_job(services, job_id)
 
@@ -152,7 +153,7 @@ async def _find(services: Services, job_id: int) -> JobView:
     is_known = views.is_known(services.raft.state, job_id)
     if finished is None and is_known:
         finished = await services.history.lookup(job_id)
-        # While the disk was asked, the job may have come back to life.
+        # The job may have been retried during the disk read.
         view = views.job(services.raft.state, job_id)
         if view is not None:
             return view
@@ -162,7 +163,7 @@ async def _find(services: Services, job_id: int) -> JobView:
 
 
 def find_in_memory(services: Services, job_id: int) -> JobView | None:
-    """The job, if it can be found without waiting. The caller checks who may see it."""
+    """Returns the job if it can be found without waiting. The caller must check permissions."""
     view = views.job(services.raft.state, job_id)
     if view is not None or not services.raft.is_whole:
         return view
@@ -171,12 +172,12 @@ def find_in_memory(services: Services, job_id: int) -> JobView | None:
 
 
 async def answer_of(services: Services, job_id: int) -> wire.JobView:
-    """The job as clients see it. Raises unknown_job."""
+    """Returns the API representation of a job. Raises unknown_job."""
     return answer(services, await find_job(services, job_id))
 
 
 def plain_answer(services: Services, job_id: int) -> wire.JobView | None:
-    """As `answer_of`, of a job that is probably live; None when it is not."""
+    """Returns the API representation of a job that is in the replicated state, or else None."""
     view = views.job(services.raft.state, job_id)
     return None if view is None else answer(services, view)
 
@@ -187,7 +188,7 @@ def answer(services: Services, view: JobView) -> wire.JobView:
 
 
 def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:
-    """Payloads and outputs of lists that people look through: 0 leaves them whole."""
+    """Truncates the jobs' payloads and outputs to `bytes_max` for a list. 0 leaves them whole."""
     for view in found if bytes_max else ():
         view.payload = beginning(services, view.payload, bytes_max)
         if view.output is not None:
@@ -204,8 +205,8 @@ def beginning(services: Services, text: bytes, bytes_max: int) -> bytes:
 
 
 def fitting(found: Sequence[JobView]) -> int:
-    """How many of them an answer holds, at least one. Payloads and results may be large: a page of
-    them would be a copy of hundreds of MiB for each client that reads it."""
+    """Returns how many of these jobs fit in one page by size, and at least one. Without this limit,
+    a page of large payloads could copy hundreds of MiB for each client."""
     size = 0
     for count, view in enumerate(found):
         size += len(view.payload) + len(view.output or b"")
@@ -215,9 +216,9 @@ def fitting(found: Sequence[JobView]) -> int:
 
 
 async def fitting_answers(services: Services, answers: Iterable[T]) -> list[T]:
-    """The same for items without a payload that may be large all the same, like a schedule with
-    thousands of times or a worker with thousands of tasks. Renders no more than it gives, and lets
-    others run in between."""
+    """Returns the leading items that fit in one page by encoded size. It serves items that can be
+    large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
+    and lets other tasks run between items."""
     kept, size, slices = list[T](), 0, Slices(services.clock)
     for each in answers:
         await slices.step()
@@ -229,18 +230,20 @@ async def fitting_answers(services: Services, answers: Iterable[T]) -> list[T]:
 
 
 def cursor_of(place: bytes) -> str:
-    """Where the next page of a list starts; `place` begins with a letter for its kind."""
+    """Encodes a list position as a page cursor. The first letter of `place` identifies its kind."""
     return base64.urlsafe_b64encode(place).rstrip(b"=").decode()
 
 
 def place_in(cursor: str, kind: bytes, read: Callable[[bytes], T]) -> T:
-    """What follows the letter `kind` in a cursor. Raises ProblemError."""
+    """Decodes a cursor of this `kind` and parses it with `read`. Raises ProblemError if invalid."""
     with suppress(ValueError):
         place = base64.urlsafe_b64decode(cursor.encode() + b"=" * (-len(cursor) % 4))
         if place.startswith(kind):
             return read(place.removeprefix(kind))
     raise ProblemError(
-        "validation", "query parameter: this cursor did not come from a page", pointer="/cursor"
+        "validation",
+        "query parameter: this cursor is not valid; use the next_cursor of the previous page",
+        pointer="/cursor",
     )
 
 
@@ -265,7 +268,7 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
 
 
 async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
-    """What `views.jobs` is to look for."""
+    """Finds the kinds of job that match the filter, for `views.jobs`, without blocking the loop."""
     kinds = Kinds(services.raft.state, wanted)
     await Slices(services.clock).run(kinds.look())
     return kinds
@@ -274,8 +277,8 @@ async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
 async def page(
     services: Services, wanted: JobFilter, before_id: int, limit: int
 ) -> tuple[list[JobView], int]:
-    """Newest first: `limit` jobs below `before_id` (0: from the newest), and where the next page
-    starts (0: there is none)."""
+    """Returns up to `limit` jobs with ids below `before_id` (0: all), newest first, and the
+    `before_id` of the next page (0 if there is none)."""
     wanted = only_own(wanted)
     kinds = await kinds_of(services, wanted)
     found: list[JobView] = []
@@ -287,8 +290,8 @@ async def page(
 
 
 async def dead_ids(services: Services, wanted: JobFilter, before_id: int, limit: int) -> list[int]:
-    """The next dead letters that fit, newest first. Others run in between: there may be a hundred
-    thousand, and none of them fit."""
+    """Returns the ids of the next matching dead letters, newest first. It lets other tasks run,
+    because it may scan 100,000 dead letters without a match."""
     found, slices = list[int](), Slices(services.clock)
     is_plain = not (wanted.schedule_id or wanted.created_before_ms)
 
@@ -308,8 +311,8 @@ async def dead_ids(services: Services, wanted: JobFilter, before_id: int, limit:
 async def live_ids(
     services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
 ) -> list[int]:
-    """The next live jobs that match, though there may be a million that do not. Others run in
-    between then, and some may match no more."""
+    """Returns the ids of the next matching live jobs. A long scan lets other tasks run, so some of
+    the jobs may no longer match when it returns."""
     asked = services.raft.state, wanted, before_id, limit, kinds
     found = views.job_ids(*asked)
     if found is None:
@@ -320,11 +323,12 @@ async def live_ids(
 async def _round(
     services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
 ) -> tuple[list[JobView], int]:
-    """One look at each source. A source that gave all it was asked for may have more below its
-    last id, so only ids from there up are complete.
+    """Reads one page from each source (dead letters, live jobs, history) and merges them.
 
-    Jobs go from the dead letters to the live ones, and from there to the history. They are looked
-    for in this order, and what has ended meanwhile is looked up, so none slips by."""
+    A source that filled its page may have more below its last id, so the result is complete only
+    from that id up. Jobs move from dead letters to live jobs to the history. The sources are read
+    in that order, and jobs that ended meanwhile are looked up, so no job is missed.
+    """
     state, status = services.raft.state, wanted.status
     found, past = list[list[int]](), dict[int, JobView | None]()
     if status in DEAD_STATUSES:
@@ -339,8 +343,8 @@ async def _round(
             for job_id in ended:
                 row = await services.history.lookup(job_id)
                 past[job_id] = None if row is None else finished_view(row)
-    # No await from here on: what is shown is of one moment.
-    by_id = past | views.known_of(state, {*chain(*found)}, wanted)  # some may live again
+    # There is no await from here on, so the page shows one consistent state.
+    by_id = past | views.known_of(state, {*chain(*found)}, wanted)  # some may have been retried
     floor = max((ids[-1] for ids in found if len(ids) > limit), default=0)
     complete = sorted((i for i, view in by_id.items() if view and i >= floor), reverse=True)
     chosen = [view for i in complete[:limit] if (view := by_id[i])]

@@ -1,4 +1,4 @@
-"""What workers report about the mailboxes of their functions, as moves for the log."""
+"""Converts the mailbox operations that workers report for durable functions into log records."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish",
 
 
 def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Says:
-    """Raises ProblemError."""
+    """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
     require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
     who = job_id, move.attempt, move.number
     if move.kind == "close_mailbox":

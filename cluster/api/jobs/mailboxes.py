@@ -56,7 +56,7 @@ from quorate.wire.parsing.references import quoted
 routes = Routes("mailboxes", places={"name": wire.Name})
 
 PAGE_BYTES = 4 << 20
-TRIES = 5  # of a submit-or-send whose key passes from one job to the next meanwhile
+TRIES = 5  # attempts at submit-or-send while the unique key keeps passing to another job
 SENDING: dict[str, Any] = {
     "need": SUBMIT_JOBS,
     "answer": wire.SentMessage,
@@ -110,7 +110,7 @@ async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> we
 
 
 def _command(call: Call[Any, SendQuery]) -> SendMessage:
-    """The command without its recipient. Raises ProblemError."""
+    """Builds the `SendMessage` command, without a recipient yet. Raises ProblemError."""
     services, body = call.services, call.body
     require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
     if KEY_NUMBER.name in call.request.headers:
@@ -137,7 +137,7 @@ def _answered_before(services: Services, command: SendMessage) -> Result | None:
 def _to_live_job(
     services: Services, command: SendMessage, body: wire.AddressedMessageRequest
 ) -> SendMessage:
-    assert body.task is not None and body.unique_key is not None  # by the rules of the request
+    assert body.task is not None and body.unique_key is not None  # validated earlier
     found = {
         view.id: view.spec.queue
         for job_id in holders(services, body.unique_key, body.task)
@@ -159,8 +159,11 @@ def _to_live_job(
 async def _submit_or_send(
     services: Services, command: SendMessage, job: JobRequest
 ) -> tuple[SendMessage, Result]:
-    """The state machine decides whether the job is created. The look at the key here only keeps a
-    full queue from refusing a message for a job that exists."""
+    """Sends the message to the job that holds the unique key, or submits `job` with the message.
+
+    The state machine decides which happens. The key is checked here only so that a full queue does
+    not reject a message for an existing job.
+    """
     job = with_defaults(services, job)
     group = await _group_of(services, job)
     keys, notes = keys_of(job), notes_of(job)
@@ -172,7 +175,10 @@ async def _submit_or_send(
         if holder:
             queue = group.spec.queue if view is None else view.spec.queue
             if not WHO.get().sees(queue):
-                raise refuse("/job/unique_key", "The job with this key has left your queues.")
+                raise refuse(
+                    "/job/unique_key",
+                    "The job with this key was moved to a queue that your API key may not use.",
+                )
             sent = replace(command, job_id=holder, queue=queue)
         else:
             admit(services, wanted_by([group]))
@@ -183,17 +189,20 @@ async def _submit_or_send(
         now = recipient(services.raft.state, group)
         if not isinstance(result, Rejected) or now == holder:
             return replace(sent, job_id=now), result
-    raise ProblemError("overloaded", "Jobs with this key end faster than a message reaches them.")
+    raise ProblemError(
+        "overloaded",
+        "Jobs with this key end faster than a message reaches them. Send the message again.",
+    )
 
 
 async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
-    """Raises ProblemError."""
+    """Builds the group for the job that submit-or-send may create. Raises ProblemError."""
     try:
         group = apart(group_alone(job, services.clock.now_ms(), services.settings))
     except ProblemError as problem:
         raise problem.under("/job") from None
     require_queue(group.spec.queue)
-    if not job.unique_ttl_seconds:  # Only a TTL that was asked for keeps a second job away.
+    if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
     await give_to_tasks(services, [group])
     return await with_known_jobs(services, group, {})
@@ -241,7 +250,7 @@ def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> Pr
 
 
 def _box(services: Services, job_id: int) -> Mailbox:
-    """An empty one for a job that has none."""
+    """Returns the job's mailbox, or an empty mailbox if the job has none."""
     found = services.raft.state.tables.mailboxes.by_job.get(job_id)
     return found or Mailbox(job_id, "", "", {}, {}, {})
 
@@ -251,7 +260,7 @@ def _is_live(services: Services, job_id: int) -> bool:
 
 
 async def _job_id(call: Call[None, Any]) -> int:
-    """The job of the path. Raises unknown_job, also if the job is not for the asking key."""
+    """Returns the job id in the URL. Raises unknown_job, also if the caller may not see the job."""
     return (await find_job(call.services, parse_job_id(call.path("job_id")))).id
 
 
@@ -275,7 +284,7 @@ def _view(services: Services, job_id: int, message: Message) -> wire.MessageView
 async def _after_waiting(
     call: Call[Any, Any], job_id: int, message_id: int
 ) -> wire.MessageView | None:
-    """The message once it has a reply or its job has ended, at most `wait` seconds later."""
+    """Waits up to `wait` seconds for a reply or the end of the job, then returns the message."""
     services = call.services
     message = _box(services, job_id).find(message_id)
     if call.query.wait and message and not message.replied_ms and _is_live(services, job_id):
@@ -337,7 +346,7 @@ async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView
 
 
 def _next_ones(query: PageQuery, messages: Iterable[Message]) -> list[Message]:
-    """One more than a page holds, by id."""
+    """Returns the messages after the cursor in id order: one page, plus one to detect more."""
     after = place_in(query.cursor, b"m", int) if query.cursor else 0
     later = (each for each in messages if each.id > after)
     return heapq.nsmallest(query.limit + 1, later, key=attrgetter("id"))

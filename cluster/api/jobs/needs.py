@@ -1,4 +1,4 @@
-"""What few jobs need: locks, keys, and notes that stay with them."""
+"""Reads the locks, keys and notes of a job request."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from quorate.wire.parsing.job_fields import LaterRequest
 
 
 def locks_of(request: JobRequest | LaterRequest) -> tuple[str, ...]:
-    """One that is named several times is taken with so many of its places."""
+    """Returns the request's lock names. A lock that is named n times takes n of its permits."""
     return tuple(
         own(check_label(name, f"/locks/{n}")) for n, name in enumerate(request.locks or ())
     )
 
 
 def needs_of(request: LaterRequest) -> Needs | None:
-    """Keys and locks of a job that the cluster submits later."""
+    """Returns the locks, keys and notes of a job that the cluster submits later, such as a
+    follow-up job, or None if it has none."""
     locks, keys, notes = locks_of(request), keys_of(request), notes_of(request)
     return Needs(locks, keys, notes) if locks or notes or keys is not None else None

@@ -1,4 +1,5 @@
-"""What people note of a job, and what they find it by: from requests to what the machine keeps."""
+"""Converts a job's notes (its description and metadata) to their stored form, and parses the
+filters that search them."""
 
 from __future__ import annotations
 
@@ -19,30 +20,31 @@ from cluster.machine.views import JobView
 from quorate.wire.jobs import JobChangesRequest, JobRequest
 from quorate.wire.parsing.job_fields import LaterRequest
 
-AT_ONCE = 1_000  # jobs whose notes are taken; others may run before the next ones
+AT_ONCE = 1_000  # jobs processed between yields
 _SPLIT = re.compile("[:=]")
 
 
 def notes_of(request: JobRequest | LaterRequest) -> bytes:
-    """As they are stored; empty: it says nothing of this. Raises ProblemError."""
+    """Returns the request's notes in stored form, or b"" if it has none. Raises ProblemError."""
     if request.description is None and request.metadata is None:
         return b""
     return text_of(request.description, request.metadata)
 
 
 def text_of(description: str | None, metadata: Mapping[str, str] | None) -> bytes:
-    """Raises ProblemError."""
+    """Encodes a description and metadata for storage. Raises ProblemError for an invalid name."""
     for name in metadata or ():
         if _SPLIT.search(name):
-            told = (
-                f"{name!r:.50}: write the name without : and =, which end it where jobs are listed"
+            message = (
+                f"{name!r:.50}: write the name without : and =, because filters use them "
+                "to separate name and value"
             )
-            raise refuse("/metadata", told)
+            raise refuse("/metadata", message)
     return Notes(description or "", dict(metadata or {})).text
 
 
 class Noted(Struct, frozen=True, gc=False):
-    """What a submission says of a job that has notes."""
+    """The keys and the encoded notes of a submitted job that has notes."""
 
     keys: Mapping[str, str] | KeySet | None
     notes: bytes
@@ -51,29 +53,32 @@ class Noted(Struct, frozen=True, gc=False):
 def take_notes(
     requests: Sequence[JobRequest | ProblemError], keys: dict[int, Any]
 ) -> Steps[dict[int, Any]]:
-    """What stands beside these jobs, by position, of which `keys` were taken before. Without notes
-    they are like others. These stay where some have to be looked at one by one."""
+    """Removes the notes from the requests, so that otherwise equal jobs can share a group.
+
+    `keys` has the keys that were removed earlier. Returns each job's keys and notes by position.
+    The notes stay in the requests if any job must be checked individually.
+    """
     jobs = cast(Sequence[JobRequest], requests)
     if not are_plain(requests) or "metadata" not in jobs[0].__struct_fields__:
         return keys
-    if any(job.keys is not None for job in jobs):  # also empty ones make a job unlike the others
+    if any(job.keys is not None for job in jobs):  # Even empty keys make a job differ.
         return keys
     if any(map(_SPLIT.search, {*chain.from_iterable([job.metadata or () for job in jobs])})):
         for at, each in keys.items():
             jobs[at].keys = each
         return {}
-    said = dict(keys)
+    extras = dict(keys)
     for start in range(0, len(jobs), AT_ONCE):
         if start:
             yield
         some = jobs[start : start + AT_ONCE]
         texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in some])
-        said.update(
+        extras.update(
             [(at, Noted(keys.get(at), text)) for at, text in enumerate(texts, start) if text]
         )
         for job in some:
             job.description = job.metadata = None
-    return said
+    return extras
 
 
 def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | Noted | None:
@@ -81,20 +86,20 @@ def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | Noted | None:
 
 
 def said_of(request: JobRequest) -> KeySet | Noted | None:
-    """All that stands beside a job. Raises ProblemError."""
+    """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
     return with_notes(keys_of(request) if needs_something(request) else None, notes_of(request))
 
 
 def said_again(view: JobView, changes: JobChangesRequest) -> KeySet | Noted | None:
-    """The same for a job like this one."""
+    """Returns the keys, worker requirements and notes for a clone of this job."""
     return with_notes(needs_of_copy(view, changes), view.notes)
 
 
 def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
-    """Of an address, where a name and its value are one text. Raises ProblemError."""
+    """Parses metadata filters such as `order:42` from a query string. Raises ProblemError."""
     pairs = [*dict.fromkeys(map(_pair_of, texts))]
     if len({name for name, _ in pairs}) < len(pairs):
-        raise refuse("/metadata", "a name is given with two values, and no job has both")
+        raise refuse("/metadata", "the same name is given with two values, so no job can match")
     return pairs
 
 
@@ -108,11 +113,15 @@ def _pair_of(text: str) -> tuple[str, str]:
 def search_of(
     metadata: Mapping[str, str] | Iterable[str] | None, words: str | None
 ) -> Search | None:
-    """What a filter says of notes; None: nothing. Raises ProblemError."""
+    """Builds the search for metadata and description words, or returns None if neither is given.
+    Raises ProblemError."""
     if not metadata and not words:
         return None
     pairs = metadata.items() if isinstance(metadata, Mapping) else pairs_of(metadata or ())
     found = words_of(words or "")
     if words and not found:
-        raise refuse("/description", "there is no word in this: jobs are found by whole words")
+        raise refuse(
+            "/description",
+            "there is no word in this text; descriptions are searched by whole words",
+        )
     return Search.of(pairs, found)

@@ -56,7 +56,7 @@ _decode = msgspec.json.Decoder(tuple[_Job]).decode
 
 
 class Plan(NamedTuple):
-    """What all jobs of one principal with the same options have in common."""
+    """The cached spec and quotas for all jobs that one principal submits with the same options."""
 
     spec: JobSpec
     quotas: Sequence[Quota]
@@ -108,7 +108,7 @@ class Plans:
         return JobGroup(plan.spec, [payload]), plan.quotas
 
     def _derive(self, who: Principal, head: Head, body: bytes) -> Plan | None:
-        """A plan with an empty stamp is good for this job only."""
+        """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
         services = self._services
         few = read_few(head, body, services.clock.now_ms(), services.settings)
         if few is None or few.given is None:

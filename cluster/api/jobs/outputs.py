@@ -1,4 +1,4 @@
-"""Which outputs of jobs are kept: one rule, however a result comes in."""
+"""Checks job outputs against the size and nesting limits, however the result is reported."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from quorate.wire.workers import OutputLimitAnswer
 
 TOO_LARGE = "output_too_large"
 TOO_DEEP = "output_too_deep"
-PASSED_ON_BYTES_MAX = 4 << 20  # to a later step of a workflow
-REFERENCE_FROM_BYTES = 1 << 20  # where the worker has a store, and the cluster need not read it
+PASSED_ON_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
+# Larger outputs go to the worker's external store, unless the cluster must read them.
+REFERENCE_FROM_BYTES = 1 << 20
 
 routes = Routes("jobs")
 
 
 class Fault(NamedTuple):
-    """Why an output is not kept."""
+    """The reason why an output is rejected."""
 
     code: str
     message: str
 
 
 def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
-    """None for an output that is kept."""
+    """Returns the reason to reject an output, or None if the output is acceptable."""
     if output is None:
         return None
     if len(output) > bytes_max:
@@ -43,8 +44,8 @@ def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
 
 
 class Outputs(NamedTuple):
-    """The same for jobs that run. What a later step gets, such as a list of 100,000 items, may be
-    larger."""
+    """Checks the outputs of running jobs. An output that a later workflow step receives, such as a
+    list of 100,000 items, has a higher limit."""
 
     raft: RaftState
     bytes_max: int
@@ -58,7 +59,7 @@ class Outputs(NamedTuple):
         return fault_of(output, max(self.bytes_max, PASSED_ON_BYTES_MAX))
 
     def wanted_max(self, job_id: int) -> int:
-        """Above it a reference is better, or the only thing that is kept."""
+        """Returns the size above which the worker should store the output externally."""
         if is_looked_into(self.raft.state, job_id):
             return PASSED_ON_BYTES_MAX
         if is_passed_on(self.raft.state, job_id):
@@ -69,11 +70,11 @@ class Outputs(NamedTuple):
 @routes.add(
     "GET",
     "/v1/jobs/{job_id}/output-limit",
-    "Say how large an output of a running job may be",
+    "Show the output size limit of a running job",
     need=FINISH,
 )
 async def output_limit(call: Call[None, Query]) -> OutputLimitAnswer:
-    """For the worker that runs it."""
+    """The job's worker uses the limit to decide whether to store the output externally."""
     raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
     view = views.job(raft.state, job_id)
     if view is None or not WHO.get().sees(view.spec.queue):

@@ -1,5 +1,5 @@
-"""What a function has behind it and what it waits for, in words; and from which step it is to run
-again."""
+"""Reads the saved steps of a durable function, to describe what it waits for and to find the point
+from which a retry or clone runs again."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _read(name: bytes) -> Any:
 
 
 async def function_of(services: Services, view: JobView) -> Function | None:
-    """What the job has saved; of one that is over, as long as this node's history has it."""
+    """Returns a job's saved steps and waits, from the state or else from this node's history."""
     row = services.raft.state.tables.functions.find(view.id)
     if row is None and lifecycle.is_finished(view.state):
         row = await services.history.functions.find(view.id)
@@ -48,8 +48,8 @@ async def function_of(services: Services, view: JobView) -> Function | None:
 
 
 def first_again(services: Services, row: Function | None, wanted: Any) -> int:
-    """So many things had ended before this step began, by its name or by the text that people see
-    of it. Raises ProblemError with the names that exist."""
+    """Returns how many records had been saved when the step `wanted` began. The step is given by
+    its name or its display text. Raises ProblemError, listing the existing names, if not found."""
     records = row.records if row is not None else ()
     names = [_read(plain(services, record.name)) for record in records]
     texts = [name_text(name) for name in names]
@@ -57,28 +57,34 @@ def first_again(services: Services, row: Function | None, wanted: Any) -> int:
     found = found or [n for n, text in enumerate(texts) if text == wanted]
     if found:
         return min(records[n].began for n in found)
-    told = "it has saved none"
+    detail = "the job has saved no steps"
     if texts and WHO.get().sees_payloads:
         some = [*dict.fromkeys(texts)]
         more = ", ..." if len(some) > NAMES_TOLD_MAX else ""
-        told = f"there are: {', '.join(some[:NAMES_TOLD_MAX])}{more}"
+        detail = f"its steps are: {', '.join(some[:NAMES_TOLD_MAX])}{more}"
     elif texts:
-        told = "its names are only for keys that may see payloads"
-    raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {told}")
+        detail = "step names are shown only to API keys that may see payloads"
+    raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {detail}")
 
 
 async def steps_for(
     services: Services, row: Function | None, step: Any, queues: tuple[str, str]
 ) -> AdvanceFunctions:
-    """What a job in the second queue begins with, like one in the first queue at this step. Raises
-    ProblemError."""
+    """Builds the command that gives a clone the original's records from before `step`. `queues`
+    holds the original's queue and the clone's. Raises ProblemError."""
     first = first_again(services, row, step)
     kept = row.records[:first] if row is not None else ()
     if sum(record.size for record in kept) > STEP_BYTES_MAX:
-        told = f"what was done before has more than {STEP_BYTES_MAX} bytes: clone it as a whole"
-        raise refuse("/from_step", told)
+        detail = (
+            f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
+            "job without from_step"
+        )
+        raise refuse("/from_step", detail)
     if len({*map(tenant_of, queues)}) > 1:
-        raise refuse("/queue", "what a function has done stays with its tenant")
+        raise refuse(
+            "/queue",
+            "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
+        )
     return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(kept)))])
 
 
@@ -91,7 +97,7 @@ def has_left_for_room(view: JobView) -> bool:
 
 
 def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
-    """What a function waits for, in words, and until when; 0: for as long as it takes."""
+    """Yields a description and a deadline (0 if none) for each thing that a function waits for."""
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
     is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
@@ -100,7 +106,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
         subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
         yield f"{subject} start a step: {NO_ROOM}", 0
     elif row and is_running and not functions.has_room(row, STEP_BYTES_MAX, level):
-        yield "a large result of its steps would have to wait for room", 0
+        yield "step storage is nearly full, so a large step result would have to wait for room", 0
     if row is None:
         return
     if row.cancellation() is not None:
@@ -128,17 +134,17 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
 
 
 def _named(services: Services, name: bytes) -> str:
-    """Names of steps may say for whom they are."""
+    """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
     return name_text(_read(plain(services, name))) if WHO.get().sees_payloads else "a step"
 
 
 def add_waits(events: list[TimelineEvent], row: Function | None) -> None:
-    """One line in the timeline, however often it has left."""
+    """Adds one `waited` event to the timeline that sums up all suspensions of the function."""
     if row is None or not row.times_away:
         return
     often = "once" if row.times_away == 1 else f"{row.times_away} times"
-    told = TimelineEvent(
+    detail = TimelineEvent(
         time_field(row.left_ms), "waited", None, None, f"{often}, away from its worker"
     )
-    later = (n for n, each in enumerate(events) if n and (not each.at or each.at > told.at))  # type: ignore[operator]
-    events.insert(next(later, len(events)), told)
+    later = (n for n, each in enumerate(events) if n and (not each.at or each.at > detail.at))  # type: ignore[operator]
+    events.insert(next(later, len(events)), detail)

@@ -1,4 +1,5 @@
-"""Whom or what a job is for, and what it needs of its worker: few jobs say so."""
+"""Reads a job's keys (for limits and fairness) and its worker requirements (resources, labels and
+release) from a request. Most jobs have neither."""
 
 from __future__ import annotations
 
@@ -28,23 +29,24 @@ Keyed = JobRequest | LaterRequest | JobPatchRequest
 
 
 def is_keyed(request: JobRequest) -> bool:
-    """Whether it says any of this."""
+    """Returns whether the request has keys, worker requirements, a description or metadata."""
     return _beside(request) != _NONE
 
 
 def needs_something(request: JobRequest) -> bool:
-    """The same without notes."""
+    """Returns whether the request has keys or worker requirements."""
     return _needs(request) != _NO_NEEDS
 
 
 def are_plain(requests: Sequence[JobRequest | ProblemError]) -> bool:
-    """Whether these were read as something simpler, with a few fields, and all are good."""
+    """Returns whether all requests were decoded without error by a fast, reduced-field decoder."""
     kinds = set(map(type, requests))
     return bool(kinds) and not any(issubclass(kind, JobRequest | ProblemError) for kind in kinds)
 
 
 def columns_of(keys: Sequence[Mapping[str, str]]) -> Steps[dict[str, list[str]] | None]:
-    """The values of each name, if all of these have the same names."""
+    """Transposes the jobs' keys into one list of values per name. Returns None unless all jobs have
+    the same names."""
     names = keys[0].keys()
     if set(map(len, keys)) != {len(names)}:
         return None
@@ -61,9 +63,9 @@ def columns_of(keys: Sequence[Mapping[str, str]]) -> Steps[dict[str, list[str]] 
 def take_keys(
     requests: Sequence[JobRequest | ProblemError],
 ) -> Steps[dict[int, Any]]:
-    """The keys of all these jobs, by position; the jobs are like others without keys then. Empty if
-    some may say more than keys, have other names than the first, or values that have to be looked
-    at one by one."""
+    """Removes the keys from the requests and returns them by position, so that the jobs can share a
+    group. Returns {} and changes nothing if the jobs may have other requirements, differ in their
+    key names, or have values that must be checked individually."""
     if not are_plain(requests):
         return {}
     jobs = cast(Sequence[JobRequest], requests)
@@ -86,7 +88,7 @@ def take_keys(
 
 
 def are_labels(keys: Mapping[str, str]) -> bool:
-    """Whether there are some, whose names and values may be what they are."""
+    """Returns whether `keys` is not empty and all of its names and values are valid."""
     for name, value in keys.items():
         if (
             not (is_printable(name) and is_printable(value))
@@ -98,7 +100,7 @@ def are_labels(keys: Mapping[str, str]) -> bool:
 
 
 def only_keys(request: JobRequest) -> dict[str, str] | None:
-    """The values of its keys, if it says no more of this than good ones."""
+    """Returns the request's keys if they are valid and it has no requirements or notes."""
     keys, request.keys = request.keys, None
     says_more = is_keyed(request)
     request.keys = keys
@@ -106,25 +108,28 @@ def only_keys(request: JobRequest) -> dict[str, str] | None:
 
 
 def without_keys(request: JobRequest) -> None:
-    """What is left is the same for all jobs alike."""
+    """Clears the request's keys, requirements and notes, so that it can be compared for
+    grouping."""
     for name in BESIDE:
-        if getattr(request, name) is not None:  # a plain job has but some of these fields
+        if getattr(request, name) is not None:  # Reduced-field requests lack some fields.
             setattr(request, name, None)
 
 
 def keys_of(request: Keyed) -> KeySet | None:
-    """None: it says nothing of this. Raises ProblemError."""
+    """Returns the request's keys and worker requirements, or None. Raises ProblemError."""
     keys, wants = job_keys_of(request.keys or {}, request.costs or {}), wants_of(request)
     return KeySet(keys, wants) if keys or wants is not None else None
 
 
 def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobKey, ...]:
-    """By name. Raises ProblemError."""
+    """Validates keys and costs, and returns them sorted by name. Raises ProblemError."""
     for name in costs:
         if name not in keys:
             raise refuse(f"/costs/{name}", "the job has no such key: name it in `keys`, too")
     if len(keys) > KEYS_MAX:
-        detail = f"with those of its workflow a job has {len(keys)} keys: {KEYS_MAX} are allowed"
+        detail = (
+            f"the job has {len(keys)} keys, including those of its workflow: {KEYS_MAX} are allowed"
+        )
         raise refuse("/keys", detail)
     for name, value in keys.items():
         check_label(name, "/keys")
@@ -133,18 +138,21 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
 
 
 def asked_release(request: JobRequest | JobChangesRequest) -> str:
-    """ "" for any. Raises ProblemError."""
+    """Returns the release that the request asks for, or "" for any. Raises ProblemError."""
     if request.release == SAME:
-        told = "only who submits knows its release: write that here, as the Python client does"
-        raise refuse("/release", told)
+        message = (
+            "only the submitter knows its own release: write the name of the release here, "
+            "as the Python client does"
+        )
+        raise refuse("/release", message)
     if request.release in (None, ANY):
         return ""
     return check_label(request.release, "/release")
 
 
 def needs_of_copy(view: JobView, changes: JobChangesRequest) -> KeySet | None:
-    """Of a new job like this one. It runs the code that is there now, unless that is asked
-    otherwise. Raises ProblemError."""
+    """Returns the keys and requirements for a clone of this job. The clone is not pinned to the
+    original's release unless `changes` asks for it. Raises ProblemError."""
     wants, release = view.wants, asked_release(changes)
     if release or release_of(wants):
         wants = with_release(wants, release)
@@ -152,14 +160,17 @@ def needs_of_copy(view: JobView, changes: JobChangesRequest) -> KeySet | None:
 
 
 def wants_of(request: Keyed) -> Wants | None:
-    """Raises ProblemError."""
+    """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
     resources, requires = request.resources or {}, request.requires or {}
     avoids = request.avoids or {}
     if not isinstance(request, LaterRequest) and (release := asked_release(request)):
         requires = {**requires, RELEASE: release}
     for name, value in requires.items():
         if avoids.get(name) == value:
-            raise refuse(f"/avoids/{name}", "the job requires this, too: no worker can do both")
+            raise refuse(
+                f"/avoids/{name}",
+                "the job both requires and avoids this label, so no worker can run it",
+            )
     for place in ("resources", "requires", "avoids", "prefers"):
         for name, value in (getattr(request, place) or {}).items():
             check_label(name, f"/{place}")

@@ -1,6 +1,7 @@
-"""/v1/questions: what functions ask people, and their answers.
+"""/v1/questions: lists and answers the questions that durable functions ask people.
 
-Who may answer sees them: operators of the queue, and whoever has the link of one, without a key.
+A question can be seen and answered by operators of its queue, and without an API key by anyone who
+has its link.
 """
 
 from __future__ import annotations
@@ -38,34 +39,43 @@ from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.nesting import is_too_deep
 
-SECRET_BYTES = 16  # as letters and digits, which no program cuts off the end of a link
-LOOKED_AT = 500  # questions at a time, where only some are asked for
-PAGING = "pagerduty"  # pages people until somebody says that it is over
+SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
+LOOKED_AT = 500  # questions scanned at a time when filtering by channel
+PAGING = "pagerduty"  # This kind of channel pages people until an alert is resolved.
 
 routes = Routes("questions")
 
 
 def require_askable(services: Services, asked: wire.Asked) -> None:
-    """Raises ProblemError, with the cure."""
+    """Raises ProblemError if the question's channel, reminder or answer schema is not usable."""
     schema = bytes(asked.schema)
     if asked.to is not None:
         channel = channels(services.raft.state).find(own(asked.to))
         if channel is None or channel.kind == PAGING:
-            lacks = "there is no channel" if channel is None else "nobody can answer by the channel"
-            cure = "make one with `quorate channels set`, then `quorate jobs retry ID` goes on"
-            raise ProblemError("unknown_channel", f"{lacks} {asked.to!r}: {cure}")
+            lacks = (
+                "there is no channel"
+                if channel is None
+                else "questions cannot be sent to the PagerDuty channel"
+            )
+            advice = (
+                "create a channel with `quorate channels set`, then resume the job with "
+                "`quorate jobs retry ID`"
+            )
+            raise ProblemError("unknown_channel", f"{lacks} {asked.to!r}: {advice}")
         if 0 < asked.remind_seconds < wire.REMIND_SECONDS_MIN:
-            told = f"people are reminded after {wire.REMIND_SECONDS_MIN:.0f} s or more"
+            told = f"the reminder interval must be {wire.REMIND_SECONDS_MIN:.0f} s or more"
             raise ProblemError("validation", told)
     if len(schema) > wire.SCHEMA_BYTES_MAX or is_too_deep(schema):
         told = "the type of the answer is too large: ask for less at a time"
         raise ProblemError("validation", told)
     if unknown := unknown_part(_read(schema, "/question/schema")):
-        raise ProblemError("validation", f"nobody can check this of the answer's type: {unknown}")
+        raise ProblemError(
+            "validation", f"the cluster cannot validate this part of the answer's type: {unknown}"
+        )
 
 
 def _read(text: bytes, pointer: str) -> Any:
-    """Raises ProblemError for what is JSON, but has a number that nobody can read."""
+    """Decodes JSON. Raises ProblemError if it has a number that is out of range."""
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError as error:
@@ -73,7 +83,7 @@ def _read(text: bytes, pointer: str) -> Any:
 
 
 def question_of(asked: wire.Asked | None) -> Question | None:
-    """As the log has it."""
+    """Converts a worker's question to its form in the log, with a new secret for its link."""
     if asked is None:
         return None
     return Question(
@@ -92,8 +102,8 @@ def _answer(row: Question) -> wire.QuestionView:
 
 
 class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
-    to: Annotated[Label | None, Meta(description="Only those that this channel tells of.")] = None
-    job_id: Annotated[str | None, Meta(description="Only those of this job.")] = None
+    to: Annotated[Label | None, Meta(description="Only questions sent to this channel.")] = None
+    job_id: Annotated[str | None, Meta(description="Only questions asked by this job.")] = None
 
 
 @routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=OPERATE_QUEUE)
@@ -148,7 +158,8 @@ async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
     problems=("unknown_question", "answered", "question_over", "validation"),
 )
 async def answer_question(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
-    """The function goes on at once. Who comes second is told who was first."""
+    """The function resumes at once. A second answer is rejected with an error that says who
+    answered first."""
     return await _give(call, _find(call), WHO.get().label or "somebody without a key")
 
 
@@ -175,7 +186,9 @@ def _require_open(services: Services, row: Question) -> None:
     if row.end == ANSWERED:
         raise ProblemError("answered", f"{row.by} answered at {time_text(row.ended_ms)}")
     if row.end or (row.due_ms and row.due_ms <= services.raft.now_ms):
-        told = "nobody waits for an answer any more: the job has ended, or the time was up"
+        told = (
+            "nobody waits for an answer any more: the job has ended, or the question has timed out"
+        )
         raise ProblemError("question_over", told)
 
 
@@ -185,7 +198,7 @@ LINK: dict[str, Any] = {"path": "/v1/answers/{link}", "need": OPEN}
 
 
 def _linked(call: Call[Any, Any]) -> Question:
-    """Raises ProblemError unless who asks has the secret."""
+    """Returns the question of the link in the URL. Raises ProblemError if its secret is wrong."""
     name, _, secret = call.path("link").partition("-")
     table = questions(call.services.raft.state)
     row = table.find(job_id_of(name) or 0)
@@ -194,17 +207,17 @@ def _linked(call: Call[Any, Any]) -> Question:
         known = ""
     if row is None or not known or not hmac.compare_digest(known.encode(), secret.encode()):
         raise ProblemError(
-            "unknown_question", "this link is not whole, or its question is long over"
+            "unknown_question", "this link is incomplete, or its question was closed long ago"
         )
     return row
 
 
 def _plain(view: wire.QuestionView) -> wire.QuestionView:
-    """Without what only concerns people who have a key."""
+    """Removes the fields that callers without an API key must not see."""
     return replace(view, to=None, job_id=None, queue=None, told=0)
 
 
-@routes.add("GET", summary="Show a question to who has its link", **LINK)
+@routes.add("GET", summary="Show a question by its link", **LINK)
 async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
     return _plain(_answer(_linked(call)))
 
@@ -214,7 +227,7 @@ async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
     problems=("unknown_question", "answered", "question_over", "validation"), **LINK,
 )  # fmt: skip
 async def answer_linked(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
-    """It works once."""
+    """The link needs no API key and accepts only one answer."""
     services, row, name = call.services, _linked(call), call.body.name.strip()
     tenant = services.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."

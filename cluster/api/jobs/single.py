@@ -1,4 +1,4 @@
-"""/v1/jobs: one job at a time."""
+"""/v1/jobs: the routes that list jobs, and submit, show, cancel, retry or clone a single job."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ from quorate.wire.schedules import ScheduleView
 
 routes = Routes("jobs")
 
-# What a repetition may run into although the first request was accepted.
+# Errors that a repeated request can hit although the original request was accepted.
 TIME_DEPENDENT = NO_ROOM | {"validation"}
 
 
@@ -95,8 +95,8 @@ TIME_DEPENDENT = NO_ROOM | {"validation"}
     answer=wire.JobView,
     status=201,
     also=(
-        Also(201, ScheduleView, "With `schedule`: the schedule"),
-        Also(200, wire.JobView, "`unique_key` was taken: the job that has it"),
+        Also(201, ScheduleView, "The request had `schedule`, and this schedule was created"),
+        Also(200, wire.JobView, "`unique_key` was already taken by this existing job"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),
@@ -119,7 +119,8 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
 
 
 async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs") -> web.Response:
-    """201 for a new job, 200 for one that held the unique key; a repeated request gets the same."""
+    """Builds the response to a submission: 201 for a new job, or 200 for an existing job that holds
+    the unique key. A repeated request gets the same status as the original."""
     job_id = ids_of(result)[0]
     if not job_id:
         raise unique_conflict()
@@ -155,10 +156,10 @@ async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
 
 async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[JobView]:
     if not wanted.name:
-        raise refuse("/name", "a unique_key belongs to a task: say which")
+        raise refuse("/name", "a unique_key belongs to a task, so `name` is required too")
     found = []
     for job_id in holders(services, key, wanted.name, wanted.queue):
-        with suppress(ProblemError):  # the history keeps it for a shorter time than the key
+        with suppress(ProblemError):  # The key may outlive the job's history entry.
             view = await find_job(services, job_id)
             found += (
                 [view] if only_own(wanted).wants(view.spec) and wanted.finds(view.notes) else []
@@ -167,7 +168,7 @@ async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[J
 
 
 async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
-    """The job now, or once it is finished, at most `wait` later. Raises unknown_job."""
+    """Waits up to `wait` seconds for the job to finish, then returns it. Raises unknown_job."""
     services, wait_s = call.services, call.query.wait
     view = await find_job(services, job_id)
     if wait_s and not lifecycle.is_finished(view.state):
@@ -227,7 +228,7 @@ async def get_timeline(call: Call[None, Query]) -> wire.Timeline:
     return wire.Timeline(events)
 
 
-@routes.add("GET", "/v1/jobs/{job_id}/logs", "Show the kept log of each attempt", need=CONTENTS)
+@routes.add("GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=CONTENTS)
 async def get_logs(call: Call[None, Query]) -> wire.Logs:
     view = await find_job(call.services, parse_job_id(call.path("job_id")))
     texts = log_texts(call.services, view)
@@ -235,14 +236,14 @@ async def get_logs(call: Call[None, Query]) -> wire.Logs:
 
 
 def log_texts(services: Services, view: JobView) -> dict[int, str]:
-    """The log of each attempt: what was kept, else what has arrived live."""
+    """Returns each attempt's stored log or, if there is none, the live log received so far."""
     texts = {a.number: a.log for a in view.attempts or () if a.log}
     if view.log:
         texts[view.attempt] = view.log
     for attempt, text in services.live.log_text(view.id):
         texts.setdefault(attempt, text)
     for a in view.attempts or ():
-        if a.outcome == "lost":  # nobody was left to write down why it ended
+        if a.outcome == "lost":  # The lost worker could not log why the attempt ended.
             texts[a.number] = f"{texts.get(a.number, '')}\n[{a.error_message}]".lstrip()
     return texts
 
@@ -256,7 +257,7 @@ def require_done(result: PerJob) -> None:
 @routes.add(
     "POST",
     "/v1/jobs/{job_id}/cancel",
-    "Cancel a job; a running one is really stopped",
+    "Cancel a job, and stop it if it is running",
     need=SUBMIT_QUEUE,
     often=True,
     answer=wire.JobView,
@@ -302,7 +303,8 @@ async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
 
 
 def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> RetryJobs:
-    """Below feature level 12 every retry repeats the failed steps. Raises ProblemError."""
+    """Applies the `failed_steps` option to a retry command. Below feature level 12, every retry
+    repeats the failed steps. Raises ProblemError."""
     level = services.raft.feature_level
     if choice == "keep":
         require_level(level, ISOLATION, "keeping failed steps needs")
@@ -314,8 +316,8 @@ def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> Re
 def retry_command(
     services: Services, job_ids: list[int], changes: JobChangesRequest, old: JobView | None = None
 ) -> RetryJobs:
-    """`old` is the job that the changes apply to, if `job_ids` does not name it. Raises
-    ProblemError when a change is not possible."""
+    """Builds a `RetryJobs` command with these changes. `old` is the job that they apply to, if
+    `job_ids` does not name it. Raises ProblemError if a change is not possible."""
     payload = None if changes.payload is UNSET else payload_of(changes.payload, services.settings)
     if payload is not None and has_text_reference(payload):
         old = views.job(services.raft.state, job_ids[0]) if job_ids else old
@@ -325,7 +327,8 @@ def retry_command(
         require_queue(own(changes.queue))
     delay_s = changes.delay_seconds
     run_at_ms = services.clock.now_ms() + ms(delay_s) if delay_s else 0
-    # Whoever asks for a release is refused where older members would not hear of it.
+    # Below this level, an explicit release is still set, so that the command is rejected instead of
+    # being misread by older members.
     says_release = changes.release is not None or services.raft.feature_level >= RELAYS
     return RetryJobs(
         job_ids,
@@ -344,7 +347,7 @@ def retry_command(
 @routes.add(
     "POST",
     "/v1/jobs/{job_id}/clone",
-    "Submit a new job like this one, optionally changed",
+    "Submit a copy of a job, optionally changed",
     need=SUBMIT_JOBS,
     answer=wire.JobView,
     status=201,
@@ -367,8 +370,8 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
 
 
 def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
-    """A group of one job like `view`; with the original stay its unique key and what it says of
-    other jobs."""
+    """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
+    not copied."""
     command = retry_command(services, [], changes, view)
     new = command.changes
     tenant = tenant_of(view.spec.queue)

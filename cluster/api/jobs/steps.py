@@ -1,4 +1,7 @@
-"""What durable functions save, and how it is shown: see `docs/use/functions.md`."""
+"""The routes that save and show the steps of durable functions (see `docs/use/functions.md`).
+
+A worker reports each operation of a function, such as a finished step or a wait, as a *move*.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ SHOWN = {
     records.CLEAN_UP: ("clean_up", "completed"),
     records.CANCELLED: ("cancellation", "completed"),
 }
-AFTER_ALL = wire.STEPS_MAX + 1  # numbers of what a function has ended
+AFTER_ALL = wire.STEPS_MAX + 1  # higher than any record number
 STEPS = (records.COMPLETED, records.FAILED, records.TRIED)
 _rng = random.SystemRandom()
 
@@ -86,31 +89,33 @@ _rng = random.SystemRandom()
 @routes.add(
     "POST",
     "/v1/steps",
-    "Save what running functions have done, and what they wait for",
+    "Save the steps and waits of running durable functions",
     need=REPORT,
     large=True,
     problems=("feature_level",),
 )
 async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
-    """Each move is answered by itself, in their order."""
+    """The response has one result for each move, in the order of the request."""
     services, said = call.services, call.body
     require_level(services.raft.feature_level, RELAYS, "steps of functions need")
     worker_id = 0 if said.worker_id is None else parse_worker_id(said.worker_id)
     booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(said.moves)
-    faulty = set[int]()  # jobs of which a move was refused: see the reducer
+    faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
 
     async def propose_so_far() -> None:
-        moves = [says for _, says in booked[len(codes) :]]
-        told = await _book(services, worker_id, moves)
-        faulty.update(says.job_id for says, code in zip(moves, told, strict=True) if code)
-        codes.extend(told)
+        moves = [operation for _, operation in booked[len(codes) :]]
+        outcome = await _propose_moves(services, worker_id, moves)
+        faulty.update(
+            operation.job_id for operation, code in zip(moves, outcome, strict=True) if code
+        )
+        codes.extend(outcome)
         await rooms.aclose()
 
     async with AsyncExitStack() as rooms:
         for place, move in enumerate(said.moves):
-            # A call is judged also behind a refusal. Else, of a thousand that find no room, all but
-            # the first would come again at once, a thousand times.
+            # A call is checked even after a rejection. Otherwise, if a thousand calls found the
+            # queue full, all but the first would be resent at once, a thousand times over.
             if (job_id := parse_job_id(move.job_id)) in faulty and move.kind != "call":
                 answers[place] = refused(Rejected.AFTER_REFUSED)
                 continue
@@ -118,10 +123,10 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
                 command, pause_ms, quotas = await _prepared(services, job_id, move, now_ms)
                 if quotas:
                     if not services.under_way.has_room(quotas):
-                        await propose_so_far()  # or it may wait for room that it holds itself
+                        await propose_so_far()  # Otherwise it may wait for quota that it holds.
                     await rooms.enter_async_context(services.under_way.booked(quotas))
             except ProblemError as problem:
-                if problem.code not in NO_ROOM or not _is_booked(services, job_id, move):
+                if problem.code not in NO_ROOM or not _is_already_saved(services, job_id, move):
                     answers[place] = wire.MoveAnswer(problem.code, problem.detail)
                     faulty.add(job_id)
                 continue
@@ -131,21 +136,22 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
             answers[place] = wire.MoveAnswer(seconds=pause_ms / 1000)
             booked.append((place, command))
         await propose_so_far()
-    saved = dict[int, list[int]]()  # by job, the places of what has ended
-    for (place, says), code in zip(booked, codes, strict=True):
+    saved = dict[int, list[int]]()  # the positions of the saved records, by job
+    for (place, operation), code in zip(booked, codes, strict=True):
         if code == Rejected.JOB_OVER:
             answers[place] = await call_again(services, worker_id, said.moves[place])
         elif code:
             answers[place] = refused(code)
-        elif isinstance(says, Save):
-            saved.setdefault(says.job_id, []).append(place)
+        elif isinstance(operation, Save):
+            saved.setdefault(operation.job_id, []).append(place)
     _number(services, saved, answers)
     return wire.MovesAnswer(answers)
 
 
-def _is_booked(services: Services, job_id: int, move: wire.Move) -> bool:
-    """By an earlier request, whose answer was lost. The job that it has called may have taken the
-    last room, and a function that is refused calls another one later."""
+def _is_already_saved(services: Services, job_id: int, move: wire.Move) -> bool:
+    """Returns whether an earlier request, whose response was lost, already saved this move. The job
+    that it called may have filled the queue, and a rejection would make the function call a second
+    job later."""
     row = services.raft.state.tables.functions.find(job_id)
     return row is not None and row.attempt == move.attempt and move.number <= row.said
 
@@ -153,8 +159,8 @@ def _is_booked(services: Services, job_id: int, move: wire.Move) -> bool:
 def _number(
     services: Services, saved: Mapping[int, list[int]], answers: list[wire.MoveAnswer]
 ) -> None:
-    """Adds the numbers of what was saved. A function has one request at a time, so of what it has
-    ended by itself these are the last ones."""
+    """Adds the record number of each saved step to its result. A function sends one request at a
+    time, so these are the last records that it saved itself."""
     for job_id, places in saved.items():
         number, pause = AFTER_ALL, services.step_room.pause_seconds(job_id)
         for place in reversed(places):
@@ -163,7 +169,8 @@ def _number(
 
 
 def last_own(services: Services, job_id: int, before: int) -> int:
-    """The number of what a function has ended by itself last before that number; 0: nothing."""
+    """Returns the number of the last record below `before` that the function saved itself (as
+    opposed to an event or a child's result), or 0."""
     row = services.raft.state.tables.functions.find(job_id)
     ended = row.records if row is not None else ()
     number = max(min(before - 1, len(ended)), 0)
@@ -172,7 +179,7 @@ def last_own(services: Services, job_id: int, before: int) -> int:
     return number
 
 
-async def _book(services: Services, worker_id: int, moves: list[Says]) -> list[int]:
+async def _propose_moves(services: Services, worker_id: int, moves: list[Says]) -> list[int]:
     if not moves:
         return []
     command = AdvanceFunctions(worker_id, [*moves])
@@ -180,8 +187,8 @@ async def _book(services: Services, worker_id: int, moves: list[Says]) -> list[i
         move.groups[0] for move in moves if isinstance(move, records.Call) and move.keys is None
     ]
     if not called:
-        told: PerJob = await propose(services, command)
-        return told.codes
+        outcome: PerJob = await propose(services, command)
+        return outcome.codes
     result = await services.submissions.submit_calls(command, called)
     if isinstance(result, Rejected):
         raise refusal(result, about=command)
@@ -192,20 +199,21 @@ async def _book(services: Services, worker_id: int, moves: list[Says]) -> list[i
 async def _prepared(
     services: Services, job_id: int, move: wire.Move, now_ms: int
 ) -> tuple[Says, int, Sequence[Quota]]:
-    """As `_command`, and the room that it needs. Raises ProblemError for what cannot be booked."""
+    """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
+    Raises ProblemError if the move cannot be saved."""
     job = wait_reasons.live_row(services.raft.state, job_id)
     if job is None or not WHO.get().sees(job.kind.spec.queue):
-        raise ProblemError("unknown_job", "no such job runs")
+        raise ProblemError("unknown_job", "no running job has this id")
     if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
-        told = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
-        raise ProblemError("payload_too_large", told)
+        outcome = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
+        raise ProblemError("payload_too_large", outcome)
     try:
         json.decode(move.name)
     except DecodeError as error:
-        told = f"the name of this step cannot be read ({error}): name it with a text"
-        raise ProblemError("validation", told) from None
-    if told := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
-        raise ProblemError("payload_too_large", told)
+        outcome = f"the name of this step cannot be read ({error}): use a string as its name"
+        raise ProblemError("validation", outcome) from None
+    if outcome := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
+        raise ProblemError("payload_too_large", outcome)
     if move.kind in MAILBOX_KINDS:
         return mailbox_move(services, now_ms, job_id, move), 0, ()
     spec = job.kind.spec
@@ -226,12 +234,12 @@ async def _prepared(
 def _command(
     services: Services, now_ms: int, job_id: int, retry: RetrySpec, move: wire.Move
 ) -> tuple[Says, int]:
-    """As the log has it, and for how long a step that has failed waits."""
+    """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
     who = job_id, move.attempt, move.number
     name, took_ms = bytes(move.name), ms(move.seconds)
     if move.kind == "leave":
-        if move.seconds >= wire.WAIT_SECONDS_MAX:  # it waits for others alone
-            now_ms -= now_ms % FAR_MS  # then thousands of jobs share a timer
+        if move.seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
+            now_ms -= now_ms % FAR_MS  # Rounding lets thousands of jobs share one timer.
         return Leave(*who, move.known, now_ms + took_ms), 0
     if move.kind == "wait":
         events = tuple(map(own, move.events))
@@ -261,26 +269,32 @@ def _command(
 
 
 def _pause_ms(retry: RetrySpec, failures: int) -> int:
-    """By the retry rule of the job."""
+    """Returns the delay before a step's next try, according to the job's retry policy."""
     tries = min(max(failures, 1), TRIED_MAX)
     return retry_delay_ms(retry.strategy, tries, retry.base_ms, retry.max_ms, retry.jitter, _rng)
 
 
 class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     after: Annotated[int, Meta(ge=0)] = 0
-    limit: Annotated[int, Meta(ge=0, description="0: as many as there is room for.")] = 0
-    from_step: str = ""  # only what a retry from this one would run again
-    news: bool = False  # without what steps have returned
+    limit: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="The most steps to return. 0 means as many as fit in a page.",
+        ),
+    ] = 0
+    from_step: str = ""  # show only what a retry from this step would run again
+    news: bool = False  # omit the return values of steps
 
 
 @routes.add(
     "GET",
     "/v1/jobs/{job_id}/steps",
-    "Show what a function has done so far, and what it waits for",
+    "Show the steps of a durable function, and what it waits for",
     need=CONTENTS,
 )
 async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
-    """In the order in which things ended; what is waited for comes last."""
+    """Steps are listed in the order in which they ended, followed by the open waits."""
     services = call.services
     view = await find_job(services, parse_job_id(call.path("job_id")))
     row = await function_of(services, view) or Function(view.id)
@@ -289,12 +303,12 @@ async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
         after = max(after, first_again(services, row, call.query.from_step))
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
     page = await with_values(_page(row, query))
-    with as_job(services, view.spec.queue, view.id):  # events have the names that it knows
+    with as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
         return _answer(services, view, row, after, page)
 
 
 def _page(row: Function, query: StepsQuery) -> list[Record]:
-    """The records of one answer."""
+    """Returns the records for one page, limited by count and by size."""
     page, size = list[Record](), 0
     for whole in row.records[query.after :]:
         record = replace(whole, value=b"") if query.news and whole.kind in STEPS else whole
@@ -327,7 +341,7 @@ def _answer(
 
 
 def has_holds(services: Services, view: JobView) -> bool:
-    """Whether others may wait for what the job has while it is at its worker."""
+    """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
     state = services.raft.state
     is_alone = state.tables.turns.get(view.id) is None and view.id not in state.tables.job_keys.jobs
     return not is_alone or wait_reasons.takes_place(state, view)

@@ -1,4 +1,4 @@
-"""Shared by all that changes something: proposing, idempotency keys, submitting."""
+"""Helpers for routes that write: proposing commands, idempotency keys and submitting jobs."""
 
 from __future__ import annotations
 
@@ -45,8 +45,9 @@ from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 IDEMPOTENCY_KEY = Header(
     "Idempotency-Key",
-    "At most 255 characters. A repetition with the same key and body answers what the first "
-    "request did (header Idempotency-Replayed: true) and does nothing.",
+    "At most 255 characters. A repeated request with the same key and body changes "
+    "nothing and gets the first response again, with the header Idempotency-Replayed: "
+    "true.",
     Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX, pattern=PRINTABLE)],
 )
 KEY_TTL = Header(
@@ -56,16 +57,17 @@ KEY_TTL = Header(
 )
 KEY_NUMBER = Header(
     "X-Quorate-Key-Number",
-    "For keys that end in a dot and this number. All jobs are accepted or none, and the highest "
-    "number of a beginning is remembered without end: begin with it once you need no answer to the "
-    "ones before. Without this header in the answer the key is remembered as any other.",
+    "Makes a batch atomic: all jobs are accepted or none. Idempotency-Key must be a "
+    "prefix, a dot and this number. The highest number of each prefix is remembered "
+    "forever, so use a new number only when you no longer need the responses to earlier "
+    "ones. If the response lacks this header, the key expires like any other.",
     Annotated[int, Meta(ge=0, lt=2**53)],
 )
-PREFER = Header("Prefer", "`return=minimal` answers first and last id instead of every one.")
+PREFER = Header("Prefer", "With `return=minimal`, the response has only the first and last id.")
 
 
 class RequestKey(NamedTuple):
-    """An idempotency key with what it stands for; an empty `key` means there is none."""
+    """An idempotency key with its request's fingerprint and its TTL. `key` is empty if absent."""
 
     key: str = ""
     fingerprint: int = 0
@@ -73,23 +75,23 @@ class RequestKey(NamedTuple):
 
 
 class WholeKey(RequestKey):
-    """Of a batch that is accepted as a whole or not at all."""
+    """The idempotency key of an atomic batch."""
 
     __slots__ = ()
 
     @property
     def is_counted(self) -> bool:
-        """Whether it is remembered without end."""
+        """Returns whether this is a numbered key, which never expires."""
         return self.key.startswith(COUNTED)
 
 
 NO_KEY = RequestKey()
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
-# Jobs of a request about thousands, under full load: 2 % of what two slow cores do.
-# In a block one with keys counts twice.
+# Jobs per second that a bulk request may change under full load: 2 % of what two slow cores can do.
+# In a block, a job with keys counts twice.
 ROWS_PER_S, IN_BLOCKS_PER_S = 500, 1_000
-MANY_PATIENCE_S = 60.0  # of clients that send such a request, also to a node that forwards it
+MANY_PATIENCE_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
@@ -106,12 +108,12 @@ def request_key(request: web.Request, raw: bytes, services: Services) -> Request
 
 
 def fingerprint_of(place: str, raw: bytes) -> int:
-    """The same body in another place is another request."""
+    """Returns a checksum of the body and of `place`, the request's method and path."""
     return zlib.crc32(raw, zlib.crc32(f"{place} ".encode()))
 
 
 def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> WholeKey:
-    """Whoever repeats the request may write it in other words."""
+    """Parses a numbered key. It has no fingerprint, because a repeat may be encoded differently."""
     found = _NUMBERED.fullmatch(key)
     if found is None or found[2] != number:
         raise ProblemError(
@@ -119,7 +121,7 @@ def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> WholeKe
         )
     ordinary = WholeKey(request_key_of(key), 0, ttl_ms)
     if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:
-        return ordinary  # perhaps of a batch from before the cluster was raised
+        return ordinary  # The batch may predate the raise of the feature level.
     return WholeKey(counted_key(own(found[1]), int(number)))
 
 
@@ -138,7 +140,7 @@ def _ttl_ms(request: web.Request, services: Services) -> int:
 
 
 async def propose(services: Services, command: Command) -> Any:
-    """The command's result. Raises ProblemError for a refusal of the whole command."""
+    """Proposes a command and returns its result. Raises ProblemError if it is rejected entirely."""
     require_follow_ups(services.raft.state, command)
     result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
@@ -149,10 +151,11 @@ async def propose(services: Services, command: Command) -> Any:
 async def propose_in_parts(
     services: Services, command: Callable[[list[int]], Command], job_ids: list[int]
 ) -> list[int]:
-    """One code a job. Thousands in one entry would hold the loop of every node."""
+    """Proposes a command for PART_JOBS jobs at a time, and returns one result code per job.
+    Thousands of jobs in one entry would block the event loop of every node."""
     codes: list[int] = []
     asked = len(job_ids) if len(job_ids) > PART_JOBS else 0
-    with one_entry(asked, services.raft.feature_level) as tell:
+    with one_entry(asked, services.raft.feature_level) as record_audit:
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
             seconds, began_ms = _turn_s(services, part), services.clock.monotonic_ms()
@@ -161,8 +164,8 @@ async def propose_in_parts(
             except (NotLeader, Overloaded, ProblemError):
                 if not start:
                     raise
-                raise OutcomeUnknown from None  # these say that nothing was done, but a part is
-            tell(result.codes)
+                raise OutcomeUnknown from None  # Earlier parts were already applied.
+            record_audit(result.codes)
             codes += result.codes
             if asked:
                 await make_way(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
@@ -170,7 +173,8 @@ async def propose_in_parts(
 
 
 def _turn_s(services: Services, part: Command) -> float:
-    """How long it takes at least under full load, if its jobs need no rows; else 0."""
+    """Returns the seconds to allow under full load for cancelling jobs that are stored in blocks.
+    Returns 0 for any other command."""
     state = services.raft.state
     if type(part) is not CancelJobs or not runs_of(state, part.job_ids):
         return 0.0
@@ -179,7 +183,8 @@ def _turn_s(services: Services, part: Command) -> float:
 
 
 async def make_way(services: Services, seconds: float, began_ms: int) -> None:
-    """For the rest of a turn, which is shorter with less load: others keep their pace."""
+    """Throttles a bulk request while the proposer is busy. Sleeps until `seconds`, scaled by the
+    event loop's load, have passed since `began_ms`."""
     if services.proposer.is_busy:
         past_s = (services.clock.monotonic_ms() - began_ms) / 1000
         await asyncio.sleep(seconds * services.vitals.loop.load() - past_s)
@@ -192,8 +197,8 @@ async def submit(
     keys: Sequence[Said] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
-    """Create the jobs of all groups, if their queues take them. `keys` are those of each job, and
-    `steps` what the only one begins with. Raises ProblemError."""
+    """Runs admission control and creates the jobs of all groups. `keys` has each job's keys and
+    notes. `steps` has the initial steps of a single cloned function. Raises ProblemError."""
     admit(services, wanted_by(groups))
     return await submit_admitted(services, groups, key, keys, steps)
 
@@ -205,10 +210,10 @@ async def submit_admitted(
     keys: Sequence[Said] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
-    """Create the jobs of all groups in one command, which others may share where they are few."""
+    """Creates already admitted jobs in one command. Small submissions may share a command."""
     wanted = wanted_by(groups)
     if len(groups) > PART_JOBS:
-        await asyncio.sleep(0)  # they have just been counted for their admission, too
+        await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
     quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
@@ -232,7 +237,7 @@ async def _create(
     if steps is not None:
         beside.append(steps)
     if len(keys) > PART_JOBS:
-        await asyncio.sleep(0)  # to write them takes as long again
+        await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
     if any(group.unique_keys is not None for group in groups):
         await give_to_tasks(services, groups)
@@ -253,12 +258,12 @@ async def _create(
 
 def command_of(groups: list[JobGroup], key: tuple[str, int, int]) -> SubmitJobs | SubmitMixed:
     if any(type(group) is MixedGroup for group in groups):
-        return SubmitMixed(cast(list[MixedGroup], groups), *key)  # others lack the last field
+        return SubmitMixed(cast(list[MixedGroup], groups), *key)  # plain groups lack `priorities`
     return SubmitJobs(groups, *key)
 
 
 def _by_priority(groups: list[JobGroup]) -> list[JobGroup]:
-    """Without groups of several priorities."""
+    """Splits each `MixedGroup` into groups with a single priority."""
     return [
         part
         for group in groups
@@ -267,14 +272,14 @@ def _by_priority(groups: list[JobGroup]) -> list[JobGroup]:
 
 
 async def recall(services: Services, key: RequestKey) -> Submitted | None:
-    """What the key answered before, for a request that would be refused by now.
+    """Returns the earlier result for this idempotency key, or None.
 
-    A repetition may come when its run_at has passed or the queue has filled up; it still gets its
-    first answer. Asking is a submission of nothing: if the key is new it is forgotten at once.
+    A repeated request must get its first response even if its run_at has passed or the queue has
+    filled up. The lookup is an empty submission with a TTL of 0, so a new key is not retained.
     """
     if not key.key:
         return None
-    if isinstance(key, WholeKey):  # asking would use it up
+    if isinstance(key, WholeKey):  # An empty submission would use up this key.
         return answered_before(services, key)
     probe = SubmitJobs([], key.key, key.fingerprint, 0)
     result: Result = await services.proposer.propose(probe)
@@ -284,7 +289,8 @@ async def recall(services: Services, key: RequestKey) -> Submitted | None:
 
 
 def answered_before(services: Services, key: WholeKey) -> Submitted | None:
-    """The same as far as this node knows: for who repeats the request until it is answered."""
+    """Returns the earlier result for this key from the local state, without a proposal. This is
+    safe for clients that repeat the request until they get a response."""
     found = find_request(services.raft.state, SubmitJobs([], key.key, key.fingerprint))
     if isinstance(found, Rejected):
         raise refusal(found)
@@ -294,7 +300,7 @@ def answered_before(services: Services, key: WholeKey) -> Submitted | None:
 async def recall_full(
     services: Services, key: RequestKey, problem: ProblemError
 ) -> Submitted | None:
-    """The same for a request that there is no room for."""
+    """Returns the earlier result for this key if `problem` is about a lack of capacity."""
     return await recall(services, key) if problem.code in NO_ROOM else None
 
 

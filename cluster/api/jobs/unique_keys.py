@@ -1,7 +1,7 @@
-"""A unique key belongs to its task: the same key under two names is two keys.
+"""Scopes unique keys by task: the same key for two tasks counts as two keys.
 
-The state has one table of keys, so from level SHARING on the name is stored with the key. What an
-older release stored has none, and goes on to answer for the task of its job.
+The state has one table of keys, so from feature level SHARING on, the task name is stored with the
+key. A key that an older release stored has no name, and still applies to the task of its job.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from cluster.machine.levels import RELAYS, SHARING
 
 
 async def give_to_tasks(services: Services, groups: list[JobGroup]) -> None:
-    """Writes unique keys as they are stored."""
+    """Rewrites the groups' unique keys in place to their stored form, with the task name."""
     level = services.raft.feature_level
     if level < SHARING:
         return
     for group in groups:
         if group.on_conflict in FOLLOWING:
-            require_level(level, RELAYS, "jobs of one key that wait for each other need")
+            require_level(level, RELAYS, "ordering jobs by their unique key needs")
         keys = group.unique_keys
         for place, key in enumerate(keys or ()):
             assert keys is not None
@@ -35,7 +35,7 @@ async def give_to_tasks(services: Services, groups: list[JobGroup]) -> None:
 
 
 async def _is_held_for(services: Services, key: str, name: str) -> bool:
-    """Whether the key stands alone in the table, for a job of this task."""
+    """Returns whether a job of this task holds the key in the old form, without a task name."""
     holder = views.key_holder(services.raft.state, key)
     if not holder:
         return False
@@ -43,14 +43,14 @@ async def _is_held_for(services: Services, key: str, name: str) -> bool:
     if live is not None:
         return live.spec.name == name
     ended = await services.history.lookup(holder)
-    # What this node does not know may be the same task: nothing shall be done twice.
+    # An unknown holder may belong to the same task. Assume so, to avoid running a job twice.
     return ended is None or finished_view(ended).spec.name == name
 
 
 def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iterator[int]:
-    """The jobs of this task that have a key: one, or for who knows some queues only, one in each of
-    them. With `in_queue`, it does not matter whether the submitter's API key was limited to queues,
-    and the caller has to drop the jobs of other queues."""
+    """Yields the ids of the jobs that hold this task's unique key. For an API key that is limited
+    to some queues, each queue can have its own holder. With `in_queue`, holders are found whether
+    or not the submitter's key was limited, and the caller must drop the jobs of other queues."""
     state = services.raft.state
     queues = ["", in_queue] if in_queue else [""]
     if WHO.get().queues and not in_queue:

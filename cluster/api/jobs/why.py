@@ -1,6 +1,6 @@
-"""GET /v1/jobs/{job_id}/why: everything that keeps a job from starting, or why it ran when it did.
+"""GET /v1/jobs/{job_id}/why: explains why a job has not started, or why it ran when it did.
 
-Asks the gates that the dispatcher asks, and says of each that is shut what would open it.
+It checks the same gates as the dispatcher, and reports what would open each closed gate.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from quorate.wire.parsing.releases import RELEASE
 routes = Routes("jobs")
 
 LATE_S = 1
-UNFORESEEN = ("breaker_open", "overload")  # nobody knows when these pass
+UNFORESEEN = ("breaker_open", "overload")  # The end of these obstacles cannot be predicted.
 WORKERS_LOOKED_AT_MAX = 2_000
-ENGINES = {  # built-in tasks that workers run only if they are told where
-    name: f", which takes the flag --{flag} of a worker"
+ENGINES = {  # built-in tasks that a worker runs only when started with a flag
+    name: f", which needs a worker started with --{flag}"
     for name, flag in (
         ("container", "containers"), ("kubernetes", "kubernetes"), ("ray", "ray"), ("dask", "dask"),
     )
 }  # fmt: skip
-NAMES_COMPARED_MAX = 100  # on each side of where the name would stand among the others
+NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
 
 
 @routes.add(
@@ -65,7 +65,7 @@ async def why_job(call: Call[None, Query]) -> Why:
     status = lifecycle.STATUS[view.state]
     if status != "pending":
         return Why(str(view.id), status, _past(services, view), [], None, None)
-    obstacles = [*_not_due(services, view), *_shut(services, view)]
+    obstacles = [*_not_due(services, view), *_closed_gates(services, view)]
     position, estimate = None, None
     row = wait_reasons.live_row(services.raft.state, view.id)
     if services.raft.is_leader and view.state == lifecycle.READY and row is not None:
@@ -92,7 +92,9 @@ def _not_due(services: Services, view: JobView) -> Iterator[Obstacle]:
             f"lock {each.name} is held by {', '.join(holder.owner for holder in each.holders[:5])}"
             for each in _locks(services, view)
         ]
-        yield Obstacle("locks", ", ".join(held) or "others come first for its locks", "passes")
+        yield Obstacle(
+            "locks", ", ".join(held) or "other jobs are ahead of it in line for its locks", "passes"
+        )
     elif view.run_at_ms == lifecycle.FOR_JOBS_MS:
         ids = wait_reasons.waits_for(services.raft.state, view.id)
         named = ", ".join(map(str, ids[:10])) + (" ..." if len(ids) > 10 else "")
@@ -120,33 +122,33 @@ def _locks(services: Services, view: JobView) -> list[Lock]:
     return wait_reasons.taken_locks(services.raft.state, view.id)[:10]
 
 
-def _shut(services: Services, view: JobView) -> Iterator[Obstacle]:
-    """A limit may hold a job in several ways: each is told."""
+def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
+    """Yields an obstacle for each closed gate. A gate with several limits yields one for each."""
     state, now_ms = services.raft.state, services.clock.now_ms()
-    if view.state != lifecycle.READY:  # the view of a ready job says it already
+    if view.state != lifecycle.READY:  # The view of a ready job already has these facts.
         views.add_gate_facts(state, [view], also_waiting=True)
     held = wait_reasons.held_by(state, view, now_ms) if view.state == lifecycle.READY else []
     for gate in shut(facts_of(view)):
-        if gate in _SAY:
-            yield _SAY[gate](services, view)
+        if gate in _OBSTACLE_OF_GATE:
+            yield _OBSTACLE_OF_GATE[gate](services, view)
         for demand in held:
             if gate == f"{demand.subject.kind}_limit":
                 yield _limit(services, gate, demand)
             elif gate == "breaker_open" and demand.subject.kind == "breaker":
-                yield _broken(services, demand)
+                yield _open_breaker(services, demand)
 
 
 def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name: str) -> Obstacle:
-    said = views.control(services.raft.state, kind, name)
-    if not said.paused_ms and kind == "task":
-        said = views.control(services.raft.state, kind, own_task((queue, name)))
-    if not said.paused_ms:
-        said = views.control(services.raft.state, kind, EVERY)
-        note = f": {said.note}" if said.note else ""
-        text = f"everything is paused since {time_text(said.paused_ms)}{note}"
+    setting = views.control(services.raft.state, kind, name)
+    if not setting.paused_ms and kind == "task":
+        setting = views.control(services.raft.state, kind, own_task((queue, name)))
+    if not setting.paused_ms:
+        setting = views.control(services.raft.state, kind, EVERY)
+        note = f": {setting.note}" if setting.note else ""
+        text = f"everything is paused since {time_text(setting.paused_ms)}{note}"
         return Obstacle(f"{kind}_paused", text, "operator")
-    note = f": {said.note}" if said.note else ""
-    text = f"{kind} {shown_task(said.name)} is paused since {time_text(said.paused_ms)}{note}"
+    note = f": {setting.note}" if setting.note else ""
+    text = f"{kind} {shown_task(setting.name)} is paused since {time_text(setting.paused_ms)}{note}"
     return Obstacle(f"{kind}_paused", text, "operator")
 
 
@@ -159,29 +161,33 @@ def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
         return Obstacle(gate, text, "operator")
     opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
     if not opens_ms:
-        text = f"{running} jobs of {whose} run, and {limit.concurrency} may"
+        text = f"{running} jobs of {whose} run, and the limit is {limit.concurrency}"
         return Obstacle(gate, text, "passes")
-    costs = f", of which it takes {cost}" if cost != 1 else ""
+    costs = f", and this job counts as {cost}" if cost != 1 else ""
     text = f"{whose} starts {rate_text(limit.rate)}{costs}: the next one at {time_text(opens_ms)}"
     return Obstacle(gate, text, "passes", time_field(opens_ms))
 
 
-def _broken(services: Services, demand: Demand) -> Obstacle:
-    """Who tries next is told by the moment; nobody else may start until then."""
+def _open_breaker(services: Services, demand: Demand) -> Obstacle:
+    """Describes an open circuit breaker, with its running probe job or the time of the next."""
     found = views.breaker(services.raft.state, demand.subject)
     assert found is not None
     whose = " ".join(filter(None, (shown_task(found.name), found.value)))
     note = f" ({found.note})" if found.note else ""
-    text = f"what {whose} needs is down since {time_text(found.opened_ms)}{note}; "
+    text = (
+        f"the circuit breaker of {whose} has been open since {time_text(found.opened_ms)}{note}; "
+    )
     if found.probe_id:
-        return Obstacle("breaker_open", f"{text}job {found.probe_id} tries now", "passes")
+        return Obstacle(
+            "breaker_open", f"{text}job {found.probe_id} is running as a probe", "passes"
+        )
     opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
-    text += f"the next job tries at {time_text(opens_ms)}"
+    text += f"the next probe job starts at {time_text(opens_ms)}"
     return Obstacle("breaker_open", text, "passes", time_field(opens_ms))
 
 
 def _no_worker(services: Services, view: JobView) -> Obstacle:
-    """Names the worker that comes closest."""
+    """Explains that no worker can take the job, and names the worker that comes closest."""
     if (unmet := _unmet(services, view)) is not None:
         return unmet
     queue, name, asking = view.spec.queue, view.spec.name, WHO.get()
@@ -190,7 +196,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
     for worker in table.offering(services.raft.state, WORKERS_LOOKED_AT_MAX):
         spec = worker.spec
         if asking.queues and not all(map(asking.sees, spec.queues)):
-            continue  # of another team
+            continue  # The caller may not see this worker.
         takes_queue = queue in spec.queues or "*" in spec.queues
         names.update(spec.tasks)
         if takes_queue and name in spec.tasks:
@@ -209,15 +215,15 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
         is_newer = other_task is not None and view.created_ms < other_task.registered_ms
         if is_newer and name not in ENGINES:
             text += f"; if its task was renamed, @app.task(name={name!r}) keeps its jobs"
-        if alike := _alike(name, names):
-            return Obstacle("no_worker", f"{text}; did you mean {alike}?", "yours")
+        if closest := _closest_name(name, names):
+            return Obstacle("no_worker", f"{text}; did you mean {closest}?", "yours")
         if other_task is not None:
             text += f"; {_who(other_task)} serves queue {shown(queue)}, but has no task {name}"
     return Obstacle("no_worker", text, "operator")
 
 
 def _unmet(services: Services, view: JobView) -> Obstacle | None:
-    """What nobody has who takes such jobs; None: nothing, or there is nobody."""
+    """Describes the job's requirement that no worker meets. Returns None if there is none."""
     release, text = release_of(view.wants), view.unmet
     if release and not text:
         workers = table.offering(services.raft.state, WORKERS_LOOKED_AT_MAX)
@@ -226,16 +232,19 @@ def _unmet(services: Services, view: JobView) -> Obstacle | None:
     if not text.startswith(NO_RELEASE):
         return Obstacle("no_worker", text, "operator") if text else None
     wait_min = services.settings.release_wait_seconds / 60
-    text += f": `quorate jobs change {view.id} --release any` lets others take it, and after "
-    return Obstacle("no_worker", f"{text}{wait_min:g} min without one it fails", "yours")
+    text += (
+        f": `quorate jobs change {view.id} --release any` lets other workers take the job, "
+        "and after "
+    )
+    return Obstacle("no_worker", f"{text}{wait_min:g} min without such a worker it fails", "yours")
 
 
 def _who(worker: table.WorkerRow | table.WorkerView) -> str:
     return f"w{worker.id} ({worker.spec.name})"
 
 
-def _alike(name: str, names: set[str]) -> str:
-    """What somebody may have meant; "" if there is nothing like it."""
+def _closest_name(name: str, names: set[str]) -> str:
+    """Returns the task name that is most similar to `name`, or "" if none is close."""
     from difflib import get_close_matches
 
     ordered = sorted(names)
@@ -247,10 +256,13 @@ def _alike(name: str, names: set[str]) -> str:
 def _full(view: JobView) -> str:
     assert view.wants is not None
     needs = ", ".join(f"{amount / PARTS:g} {name}" for name, amount in view.wants.resources)
-    return f"it needs {needs}, and jobs that run have that of every worker that could take it"
+    return (
+        f"it needs {needs}, and running jobs are using those resources on every worker that "
+        "could take it"
+    )
 
 
-_SAY: dict[str, Callable[[Services, JobView], Obstacle]] = {
+_OBSTACLE_OF_GATE: dict[str, Callable[[Services, JobView], Obstacle]] = {
     "queue_paused": lambda services, view: _paused(services, "queue", "", view.spec.queue),
     "task_paused": lambda services, view: _paused(
         services, "task", view.spec.queue, view.spec.name
@@ -263,7 +275,9 @@ _SAY: dict[str, Callable[[Services, JobView], Obstacle]] = {
 def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obstacle]:
     if position:
         are, have = ("are", "have") if position > 1 else ("is", "has")
-        text = f"{position} like it {are} more urgent or {have} been due for longer"
+        text = (
+            f"{position} of the same queue and task {are} more urgent or {have} been due for longer"
+        )
         yield Obstacle("position", text, "passes")
     if services.proposer.overload.stage and view.spec.priority >= HELD_FROM:
         text = f"the cluster has too much to do: jobs of priority {HELD_FROM} to 10 wait"
@@ -279,7 +293,7 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
 
 
 def _past(services: Services, view: JobView) -> str:
-    """Why it ran where and when it did, as far as is known."""
+    """Explains where and when the job started, as far as this node knows."""
     if not view.started_ms:
         return (
             f"it never started: {shown_error(view.error_message) or lifecycle.STATUS[view.state]}"
@@ -311,14 +325,15 @@ def _past(services: Services, view: JobView) -> str:
 
 
 def _has(wants: Wants) -> str:
-    """What the job could not run without."""
+    """Describes the resources and labels that the job required of its worker."""
     needs = [f"{amount_text(amount)} {name}" for name, amount in wants.resources]
     needs += [f"{name}={value}" for name, value in wants.requires]
     return f" and has {', '.join(needs)}" if needs else ""
 
 
 def _late(services: Services, view: JobView, worker: table.WorkerView | None) -> str:
-    """What ended while it waited, the last first. Where nothing did, others were before it."""
+    """Explains a late start: pauses and open breakers during the wait, latest first, or a worker
+    that joined late. If there were none, the job waited behind other jobs."""
     state, queue, task = services.raft.state, view.spec.queue, view.spec.name
     keys = [
         Subject("key", *each) for key in view.keys for each in ((key.name, key.value), (key.name,))
@@ -334,13 +349,13 @@ def _late(services: Services, view: JobView, worker: table.WorkerView | None) ->
         was = "held back by its breaker" if subject.kind == "breaker" else "paused"
         causes.append(f"{what} was {was} until {time_text(until_ms)}{f': {note}' if note else ''}")
     if worker is not None and worker.registered_ms > view.run_at_ms:
-        causes.append(f"{_who(worker)} is there since {time_text(worker.registered_ms)}")
+        causes.append(f"{_who(worker)} joined only at {time_text(worker.registered_ms)}")
     if causes:
         return ", ".join(causes)
     limits = [*filter(None, map(_limit_text, wait_reasons.limits_of(state, view)))]
     room = f", or for room under a limit: {', '.join(limits)}" if limits else ""
     what = "resources" if view.wants is not None and view.wants.resources else "a free slot"
-    return f"it waited for {what} behind others{room}"
+    return f"it waited for {what} behind other jobs{room}"
 
 
 def _whose(subject: Subject) -> str:
@@ -352,6 +367,6 @@ def _limit_text(demand: Demand) -> str:
     limit = demand.limit
     if limit.kind == "breaker":
         return ""
-    said = [f"{limit.concurrency} at a time"] if limit.concurrency else []
-    said += filter(None, [rate_text(limit.rate)])
-    return f"{_whose(demand.subject)} {' and '.join(said)}" if said else ""
+    setting = [f"{limit.concurrency} at a time"] if limit.concurrency else []
+    setting += filter(None, [rate_text(limit.rate)])
+    return f"{_whose(demand.subject)} {' and '.join(setting)}" if setting else ""

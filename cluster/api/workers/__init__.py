@@ -1,1 +1,9 @@
-"""/v1/workers: both protocols."""
+"""The API for workers: the WebSocket stream, HTTP polling, and the routes that list, drain and
+scale workers.
+
+Both protocols only translate messages for the leader's `WorkerRegistry`. Each stream is a
+`Connection` with a `FrameQueue` for outgoing frames and a `ReportIntake` for results.
+
+Invariant: a result is acknowledged only after it is committed. A worker resends every result that
+was not acknowledged.
+"""

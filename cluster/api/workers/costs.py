@@ -1,4 +1,5 @@
-"""PUT /v1/jobs/{job_id}/used: what a running job has cost in fact."""
+"""PUT /v1/jobs/{job_id}/used: replaces a running job's estimated rate-limit costs with the actual
+ones."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ routes = Routes("workers")
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/used",
-    "Correct what a running job costs under the rates of its keys",
+    "Report a running job's actual cost under the rate limits of its keys",
     need=REPORT,
     problems=("stale_attempt", "feature_level"),
 )
@@ -30,7 +31,7 @@ async def correct_costs(call: Call[UsedRequest, Query]) -> None:
     require_level(services.raft.feature_level, SHARING, "costs of jobs need")
     for name, cost in call.body.used.items():
         if loses_places(services.raft.state, job_id):
-            return  # what was guessed stands
+            return  # The estimate remains in effect.
         command = CorrectCost(worker_id, job_id, attempt, own(name), cost)
         result = await services.proposer.propose(command)
         if result is Rejected.UNKNOWN_KEY:

@@ -1,7 +1,7 @@
-"""What a node has to say to one worker: a bounded queue and the one task that sends from it. Mostly
-nothing waits there, and what is small leaves at once.
+"""The bounded queue of outgoing frames for one worker, and the task that sends them. A small frame
+is sent immediately if the queue is empty.
 
-Also keeps the line alive: a heartbeat when nothing else was sent, an end when nothing was heard.
+It also sends a heartbeat when the connection is idle, and closes it when the worker is silent.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from cluster.api.workers import frames
 
 FRAMES_MAX = 10_000
 BYTES_MAX = 64 << 20
-AT_ONCE_BYTES = 16 << 10  # a connection without anything to send takes so much without a pause
-PULSE_MOMENTS = 16  # in a third of the TTL: what is sent then to some is sent at once
+AT_ONCE_BYTES = 16 << 10  # An idle socket accepts this much without blocking.
+PULSE_MOMENTS = 16  # timer slots per third of the TTL; connections in one slot wake together
 CLOSE_SECONDS = 1.0  # for the peer to answer the close
 
 
 class FrameQueue:
-    """`put` never blocks. A worker that lets the queue run full is cut off: its link is dead, or
-    as good as that."""
+    """Sends frames to one worker. `put` never blocks. If the queue fills up, the worker is
+    considered unreachable and is disconnected."""
 
     def __init__(
         self, socket: web.WebSocketResponse, transport: asyncio.Transport | None, ttl_s: float
@@ -37,13 +37,13 @@ class FrameQueue:
         self._wake = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._heard_s = self._loop.time()
-        self._sending_s = 0.0  # since when a frame is being sent, 0 if none is
+        self._sending_s = 0.0  # when the current send started, or 0
         self._is_idle = False  # the task waits for something to send
         self._is_quiet = True  # nothing was put since the last pulse
         self._timer: asyncio.TimerHandle | None = None
 
     def put(self, frame: bytes) -> None:
-        """Send after what is queued."""
+        """Queues a frame behind all others."""
         if self.closing:
             return
         if self._is_idle and len(frame) <= AT_ONCE_BYTES and self._send_now(frame):
@@ -57,7 +57,8 @@ class FrameQueue:
         self._wake.set()
 
     def _send_now(self, frame: bytes) -> bool:
-        """In this turn of the loop, if nothing is before it: a job's way to its worker is short."""
+        """Sends a frame synchronously if nothing is queued, which cuts dispatch latency. Returns
+        False if the frame must be queued."""
         transport = self._transport
         if self._queue or transport is None or transport.get_write_buffer_size():
             return False
@@ -70,11 +71,11 @@ class FrameQueue:
         except ConnectionError:
             pass
         sending.close()
-        self._cut_off()  # the worker is gone, or this took less than it should
+        self._cut_off()  # The worker is gone, or the send blocked unexpectedly.
         return True
 
     def put_later(self, make: Callable[[], bytes]) -> None:
-        """The same for a frame that is large, and made from what is in memory anyway."""
+        """Queues a function that builds a large frame just before it is sent, to save memory."""
         if self.closing:
             return
         if len(self._queue) >= FRAMES_MAX:
@@ -85,14 +86,14 @@ class FrameQueue:
         self._wake.set()
 
     def put_first(self, frame: bytes) -> None:
-        """Send before what is queued."""
+        """Queues a frame ahead of all others."""
         if not self.closing:
             self._queue.appendleft(frame)
             self._bytes += len(frame)
             self._wake.set()
 
     def heard(self) -> None:
-        """The worker said something."""
+        """Records that a frame arrived from the worker."""
         self._heard_s = self._loop.time()
 
     def close(self, last: bytes | None) -> None:
@@ -113,8 +114,8 @@ class FrameQueue:
             self._transport.abort()
 
     async def run(self) -> None:
-        """Sends until closed or the worker is gone, then closes the socket. A worker that takes
-        nothing for a whole TTL is gone."""
+        """Sends frames until the queue is closed or the worker is gone, then closes the socket. A
+        worker that reads nothing for a whole TTL counts as gone."""
         self._timer = self._loop.call_at(self._next_pulse_s(), self._pulse)
         try:
             while not self.closing:
@@ -131,12 +132,12 @@ class FrameQueue:
             await self._close_socket()
 
     def _pulse(self) -> None:
-        """Thrice per TTL, for all that takes time: a timer around every frame would cost more than
-        the frame."""
+        """Checks the timeouts and sends a heartbeat, three times per TTL. A timer for each frame
+        would cost more than the frame."""
         now_s = self._loop.time()
         if self._sending_s and now_s - self._sending_s > self._ttl_s:
             self._cut_off()
-            self._abort()  # or the frame would be waited for
+            self._abort()  # unblocks the pending send
         elif self._is_quiet and now_s - self._heard_s > self._ttl_s:
             self.close(None)
         elif not self.closing:
@@ -146,8 +147,8 @@ class FrameQueue:
         self._timer = self._loop.call_at(self._next_pulse_s(), self._pulse)
 
     def _next_pulse_s(self) -> float:
-        """A third of the TTL ahead or a little less, when others have theirs, too: a thousand
-        workers shall not wake the node up a thousand times."""
+        """Returns the time of the next pulse: a third of the TTL ahead, rounded down to a shared
+        slot so that a thousand workers do not wake the node a thousand times."""
         third_s = self._ttl_s / 3
         slot_s = third_s / PULSE_MOMENTS
         return (self._loop.time() + third_s) // slot_s * slot_s

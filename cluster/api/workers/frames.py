@@ -1,5 +1,5 @@
-"""The frames of the worker stream as the leader handles them: read within limits, cut into parts
-that let others run, and written for workers of every release."""
+"""Decodes and encodes the frames of the worker stream on the leader. It enforces size limits,
+splits large frames, and adapts frames for workers of older releases."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ from quorate.wire.parsing.origins import MARK, split_origin
 from quorate.wire.parsing.payload import ABSENT, NULL
 from quorate.wire.parsing.searching import any_has
 
-# Payloads in one frame: workers read 64 MiB at most, and a frame is a copy.
+# The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.
 JOBS_BYTES_MAX = 4 << 20
-READ_BYTES_MAX = 8 << 20  # of a frame; workers send less than half of that
+READ_BYTES_MAX = 8 << 20  # per frame; workers send less than half of this
 REGISTER_BYTES_MAX = 5 << 20  # room for HELD_MAX attempts, and for all names
-BEGINNING_BYTES, FIELDS_MAX = 1 << 10, 16  # of any frame
-LARGE_BYTES = 64 << 10  # others run between reading such a frame and doing what it says
+BEGINNING_BYTES, FIELDS_MAX = 1 << 10, 16  # limits for peeking at the start of a frame
+LARGE_BYTES = 64 << 10  # After decoding a larger frame, yield before handling it.
 LOG_CHARACTERS_MAX = 16_384
 MESSAGE_CHARACTERS_MAX = 10_000
-HELD_MAX = 200_000  # slots, and results that wait for their acknowledgement
+HELD_MAX = 200_000  # attempts per worker: running ones and unacknowledged results
 HELD_AT_ONCE = 2_000
 
 Results = Completed | Failed | Released
 
 
 def joined(parts: list[Completed]) -> Completed:
-    """The results of several frames as one."""
+    """Merges several `Completed` frames into one."""
     if len(parts) == 1:
         return parts[0]
     whole = Completed(parts[0].seq, [], [])
@@ -63,11 +63,11 @@ def joined(parts: list[Completed]) -> Completed:
     return whole
 
 
-PART = 1 << 64  # the `seq` of a part that others of its frame follow; no worker can send it
+PART = 1 << 64  # the `seq` of every part of a split frame but the last; no worker can send it
 
 
 def parts(frame: Results, items_max: int) -> list[Results]:
-    """The frame, or several with as many results at most; only the last one has its `seq`."""
+    """Splits a frame into parts of at most `items_max` results. Only the last keeps its `seq`."""
     count = len(frame.job_ids if isinstance(frame, Completed) else frame.items)
     if count <= items_max:
         return [frame]
@@ -86,7 +86,7 @@ def parts(frame: Results, items_max: int) -> list[Results]:
 
 
 def columns_of(frame: Done, items_max: int) -> Iterator[Completed]:
-    """The same results in columns, in parts as above."""
+    """Converts a row-wise `Done` frame to columnar `Completed` frames, split as in `parts`."""
     for start in range(0, len(frame.items) or 1, items_max):
         is_last = start + items_max >= len(frame.items)
         some = frame.items[start : start + items_max]
@@ -99,11 +99,11 @@ _decode_held = msgspec.msgpack.Decoder(list[Held]).decode
 
 
 class BadFrame(Exception):
-    """A frame that breaks the protocol; the message goes to the worker."""
+    """A frame violates the protocol. The exception's message is sent to the worker."""
 
 
 def decode(data: bytes) -> Incoming | None:
-    """A frame; None for one of a type that this release does not know. Raises BadFrame."""
+    """Decodes a frame. Returns None if its type is unknown to this release. Raises BadFrame."""
     if len(data) > LARGE_BYTES:
         count, kind = _beginning(data)
         if count > FIELDS_MAX:
@@ -118,12 +118,12 @@ def decode(data: bytes) -> Incoming | None:
             return None
         raise BadFrame(str(error)) from None
     except RecursionError:
-        raise BadFrame("nested too deeply") from None
+        raise BadFrame("the frame is nested too deeply") from None
     return frame
 
 
 def error_of(item: FailedItem) -> AttemptError:
-    """The failure within the limits of what is kept."""
+    """Converts a reported failure to an `AttemptError`, with its texts truncated for storage."""
     return AttemptError(
         item.job_id,
         item.attempt,
@@ -137,7 +137,7 @@ def error_of(item: FailedItem) -> AttemptError:
 
 
 def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
-    """The attempts of an offer, so that others may run before the next ones. Raises BadFrame."""
+    """Decodes the running attempts in a worker's registration, in chunks. Raises BadFrame."""
     text = memoryview(packed)
     parser = msgpack.Unpacker(max_buffer_size=len(text))
     parser.feed(text)
@@ -157,7 +157,7 @@ def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
 
 
 def _beginning(data: bytes) -> tuple[int, str | None]:
-    """How many fields a frame has, and its type: to pass over millions of items takes long."""
+    """Returns a frame's field count and type from its first bytes, without a full decode."""
     parser = msgpack.Unpacker()
     parser.feed(data[:BEGINNING_BYTES])
     try:
@@ -168,19 +168,19 @@ def _beginning(data: bytes) -> tuple[int, str | None]:
 
 
 def cut_log(text: str | None) -> str | None:
-    """The kept end of a log."""
+    """Truncates a log to its last LOG_CHARACTERS_MAX characters."""
     return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
 
 
 def encode_brief(frame: Registered | Drain) -> bytes:
-    """Without the last field if that says nothing. It came later than the rest, and a worker in
-    another language may take what it gets for something said."""
+    """Encodes a frame without its last field if that is empty. The field was added in a later
+    release, and a third-party worker might take its presence as meaningful."""
     *fields, last = (frame.__struct_config__.tag, *astuple(frame))
     return encode((*fields, last) if last else fields)
 
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
-    """The frame `jobs`, in which only a job that has a checkpoint or steps says so."""
+    """Encodes a `jobs` frame. The fields for checkpoint and steps are omitted where unused."""
     return encode(("jobs", [_brief(row) for row in rows]))
 
 
@@ -191,15 +191,18 @@ def _brief(row: Assignment) -> Assignment | tuple[Any, ...]:
 
 
 def put_off(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
-    """As if the worker had said that these have to look for another one."""
-    told = (
+    """Builds a `Failed` frame that postpones these jobs on behalf of a worker that is too old to
+    resume them, so that another worker can take them."""
+    message = (
         f"worker w{worker_id} cannot go on with what the job has done, as its release is too old: "
         "start it with the one of the nodes"
     )
     return Failed(
         PART,
         [
-            FailedItem(row.job_id, row.attempt, "", told, retry_after_ms=after_ms, postpones=True)
+            FailedItem(
+                row.job_id, row.attempt, "", message, retry_after_ms=after_ms, postpones=True
+            )
             for row in rows
         ],
     )
@@ -208,7 +211,7 @@ def put_off(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
 def without_origins(
     groups: list[Like], rows: list[Assignment]
 ) -> tuple[list[Like], list[Assignment]]:
-    """The same for a worker that takes every byte of a payload for the user's."""
+    """Strips the trace context from the payloads, for a worker that does not support it."""
     return (
         [
             replace(group, payloads=[split_origin(payload)[0] for payload in group.payloads])
@@ -224,7 +227,7 @@ def without_origins(
 
 
 def plain_nulls(groups: list[Like], rows: list[Assignment]) -> tuple[list[Like], list[Assignment]]:
-    """The same for a worker that knows one kind of null only."""
+    """Rewrites explicit null payloads for a worker that cannot tell null from no payload."""
     return (
         [
             replace(group, payloads=[_plain(payload) for payload in group.payloads])
@@ -241,7 +244,7 @@ def _plain(payload: bytes) -> bytes:
 
 
 def rows_of(group: Like) -> list[Assignment]:
-    """The same jobs one by one."""
+    """Expands a columnar group into one `Assignment` per job."""
     failures = group.failures or [0] * len(group.job_ids)
     each = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)
     return [
@@ -254,7 +257,7 @@ def rows_of(group: Like) -> list[Assignment]:
 
 
 def in_parts(assignments: list[Assignment]) -> Iterator[list[Assignment]]:
-    """In their order, as many at a time as a frame holds."""
+    """Splits assignments, in order, into lists that each fit in one frame."""
     part: list[Assignment] = []
     size = 0
     for job in assignments:

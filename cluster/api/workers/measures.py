@@ -1,4 +1,5 @@
-"""What workers say that attempts have used: it enters the log before the results of these."""
+"""Records the CPU time and memory that workers report for attempts. A measurement enters the log
+before the attempt's result."""
 
 from __future__ import annotations
 
@@ -12,12 +13,12 @@ from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import MeasuredItem
 from quorate.wire.workers import EndRequest
 
-HELD_MAX = 20_000  # of one worker, whose results may never come
+HELD_MAX = 20_000  # measurements buffered per worker, because their results may never come
 
 
 class _Measures:
-    """The command is made when its turn has come: only then it is known how long it took until the
-    cluster hears of an attempt's end, for which those that shared a slot must not pay one each."""
+    """Builds a `MeasureJobs` command just before it is appended. Only then is the reporting delay
+    known, which must not be billed to each of the attempts that shared a slot."""
 
     __slots__ = ("_items", "_raft", "_worker_id")
 
@@ -27,8 +28,8 @@ class _Measures:
     def parts(self) -> list[Part]:
         items, jobs = self._items, self._raft.state.tables.jobs
         rows = [jobs.row(item.job_id) if item.took_ms else None for item in items]
-        now_ms = self._raft.now_ms  # as late as can be, since the entry's time is taken after it
-        ways_ms = [
+        now_ms = self._raft.now_ms  # read as late as possible; the entry's time is taken next
+        delays_ms = [
             0 if job is None else max(now_ms - job.started_ms - item.took_ms, 0)
             for item, job in zip(items, rows, strict=True)
         ]
@@ -38,16 +39,16 @@ class _Measures:
             [item.attempt for item in items],
             [min(item.cpu_us, AMOUNT_MAX) for item in items],
             [min(item.memory_bytes, AMOUNT_MAX) for item in items],
-            [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, ways_ms, strict=True)],
+            [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
         )
         return [(command, None)]
 
     def failed(self, error: Exception) -> None:
-        """What is lost is not known then, and no job depends on it."""
+        """Drops the measurements if the proposal fails. No job depends on them."""
 
 
 def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
-    """Waits for nothing."""
+    """Proposes the measurements without waiting for the commit."""
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
     services.registry.completions.begin_anew()
@@ -58,8 +59,8 @@ def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -
 
 
 class StreamMeasures:
-    """Those of one connection. What is said of an attempt that shared a slot waits for its result,
-    to enter the log together with it: each would pay for all the time between the two."""
+    """The measurements of one connection. Those of attempts that shared a slot are held until the
+    result arrives. Otherwise each attempt would be billed for the time in between."""
 
     __slots__ = ("_held", "_services", "_worker_id")
 
@@ -74,21 +75,24 @@ class StreamMeasures:
         measure(self._services, self._worker_id, items)
 
     def before_ends(self, job_ids: Iterable[int]) -> None:
-        """Their results are proposed next."""
+        """Proposes the held measurements of jobs whose results are about to be proposed."""
         if held := self._held:
             items = [held.pop(job_id) for job_id in job_ids if job_id in held]
             measure(self._services, self._worker_id, items)
 
 
 def measure_end(
-    services: Services, worker_id: int, job_id: int, attempt: int, said: EndRequest
+    services: Services, worker_id: int, job_id: int, attempt: int, request: EndRequest
 ) -> None:
-    """The same of an attempt that ends with this request. `worker_id` 0: whoever runs it."""
-    if said.cpu_seconds is said.memory_bytes is said.slotless_seconds is None:
+    """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
+    the worker that runs the job."""
+    if request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None:
         return
     job = services.raft.state.tables.jobs.row(job_id)
     if job is not None:
-        cpu_us = round((said.cpu_seconds or 0) * 1e6)
-        times_ms = (round((each or 0) * 1e3) for each in (said.slotless_seconds, said.took_seconds))
-        item = MeasuredItem(job_id, attempt, cpu_us, said.memory_bytes or 0, *times_ms)
+        cpu_us = round((request.cpu_seconds or 0) * 1e6)
+        times_ms = (
+            round((each or 0) * 1e3) for each in (request.slotless_seconds, request.took_seconds)
+        )
+        item = MeasuredItem(job_id, attempt, cpu_us, request.memory_bytes or 0, *times_ms)
         measure(services, worker_id or job.worker_id, [item])

@@ -1,11 +1,12 @@
-"""Workers that poll, and the results of attempts: the plain-HTTP twin of the worker stream.
+"""The plain-HTTP alternative to the worker stream: register, poll for jobs and report results.
 
-For workers in other languages, and for shells: register, poll, report. A worker that is unknown
-(lost, or another leader's) registers again.
+It serves workers in other languages and shell scripts. A worker that gets unknown_worker, for
+example after it was declared lost, must register again.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from aiohttp import web
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
 from cluster.actors.services import AttemptError, Services
+from cluster.actors.slices import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queues import offered
 from cluster.api.access.rights import REPORT, WORK
@@ -24,7 +26,6 @@ from cluster.api.jobs.lookup import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.outputs import TOO_LARGE, Outputs
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes, respond
-from cluster.api.workers.attempts import attempt_answers, attempts_of
 from cluster.api.workers.frames import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.measures import measure_end
 from cluster.api.workers.resource import parse_own, unknown_worker
@@ -39,11 +40,13 @@ from quorate.wire.parsing.origins import split_origin
 from quorate.wire.parsing.payload import ABSENT
 from quorate.wire.workers import (
     AssignmentAnswer,
+    AttemptAnswer,
     CheckpointRequest,
     CompleteRequest,
     FailRequest,
     HeartbeatAnswer,
     HeartbeatRequest,
+    HeldAttempt,
     LogRequest,
     PiecesAnswer,
     PiecesRequest,
@@ -58,11 +61,12 @@ from quorate.wire.workers import (
 routes = Routes("workers")
 
 NULL_TEXT = Raw(b"null")
-NO_ATTEMPT = 0  # they count from 1
-# How attempts end of which their worker says nothing more.
+NO_ATTEMPT = 0  # Attempts are numbered from 1.
+# The outcomes that the worker reported itself, so no late report can follow.
 REPORTED = ("failed", "released", "postponed")
-# What is ready is assigned through the log; a poll that would not wait for that never gets a job.
+# An assignment must be committed first, so a poll that did not wait would never get a job.
 POLL_SECONDS_MIN = 0.1
+ATTEMPTS_AT_ONCE = 100  # converted between yields
 
 
 @routes.add(
@@ -111,7 +115,7 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
 
 
 def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
-    """A worker of the stream may have left anything."""
+    """Returns the job's checkpoint if it is JSON. A stream worker may have saved any bytes."""
     try:
         json.decode(job.checkpoint)
     except DecodeError:
@@ -122,7 +126,7 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
 @routes.add(
     "POST",
     "/v1/workers/{worker_id}/poll",
-    "Take jobs, waiting for the first one if there is none",
+    "Poll for jobs, and wait if none is ready",
     need=WORK,
     patience_s=90.0,
     for_client=True,
@@ -143,7 +147,7 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
 @routes.add(
     "POST",
     "/v1/workers/{worker_id}/heartbeat",
-    "Say that the worker lives and what it runs",
+    "Send a heartbeat with the attempts that the worker is running",
     need=REPORT,
 )
 async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
@@ -172,15 +176,16 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
 
 
 class _Report(NamedTuple):
-    """Of which attempt a request speaks."""
+    """Identifies the attempt that a request reports on."""
 
-    worker_id: int  # 0: whoever holds the attempt
+    worker_id: int  # 0: the worker that holds the attempt
     job_id: int
     attempt: int
 
 
 def report_of(call: Call[Any, Query]) -> _Report:
-    """What the request says, or leaves out because it can only mean one attempt."""
+    """Identifies the worker, job and attempt of a report. The request may omit the attempt if that
+    is unambiguous."""
     job_id = parse_job_id(call.path("job_id"))
     view = views.job(call.services.raft.state, job_id)
     if view is not None and not WHO.get().sees(view.spec.queue):
@@ -192,9 +197,11 @@ def report_of(call: Call[Any, Query]) -> _Report:
 
 
 def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id: int) -> int:
-    """The attempt that the caller speaks of: the running one, if it can only be the caller's.
+    """Returns the attempt that a report refers to, which defaults to the running one.
 
-    A worker that was taken for dead may still report on an earlier attempt, and must name it."""
+    If a worker that was declared lost could still report on an earlier attempt, the request must
+    name its attempt or its worker.
+    """
     if attempt is not None:
         return attempt
     view = views.job(services.raft.state, job_id)
@@ -207,7 +214,7 @@ def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id
         return NO_ATTEMPT
     raise ProblemError(
         "validation",
-        f"job {job_id} was given out before to a worker that may still report: name the attempt",
+        f"job {job_id} was earlier assigned to a worker that may still report: name the attempt",
         pointer="/attempt",
     )
 
@@ -217,7 +224,10 @@ def require_accepted(services: Services, job_id: int, refused: list[int]) -> Non
         return
     if not views.is_known(services.raft.state, job_id):
         raise unknown_job(job_id)
-    raise ProblemError("stale_attempt", f"job {job_id} is not at this attempt any more")
+    raise ProblemError(
+        "stale_attempt",
+        f"this is no longer the current attempt of job {job_id}; the report was ignored",
+    )
 
 
 @routes.add(
@@ -272,7 +282,7 @@ async def fail(call: Call[FailRequest, Query]) -> None:
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/progress",
-    "Report how far an attempt has come",
+    "Report the progress of an attempt",
     need=REPORT,
     problems=("stale_attempt",),
 )
@@ -286,7 +296,7 @@ async def progress(call: Call[ProgressRequest, Query]) -> None:
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/checkpoint",
-    "Keep how far an attempt has come, for the next one",
+    "Save a checkpoint from which the next attempt can resume",
     need=REPORT,
     problems=("stale_attempt",),
 )
@@ -304,7 +314,7 @@ async def checkpoint(call: Call[CheckpointRequest, Query]) -> None:
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/log",
-    "Add lines to the live log of an attempt; what shall stay comes with its result",
+    "Append to the live log of an attempt; the log to keep is sent with the result",
     need=REPORT,
     problems=("stale_attempt",),
 )
@@ -318,27 +328,38 @@ async def add_log(call: Call[LogRequest, Query]) -> None:
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/pieces",
-    "Give parts of the result to those who follow the job, before it ends",
+    "Stream chunks of a running job's result to the clients that follow it",
     need=REPORT,
     problems=("stale_attempt",),
 )
 async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
-    services, said = call.services, call.body
+    services, request_body = call.services, call.body
     board = services.live.pieces
     worker_id, job_id, attempt = report_of(call)
     if not services.registry.runs(worker_id, job_id, attempt):
-        if said.is_last:  # Readers who have all pieces of the ended attempt get no gap.
-            board.note_end(job_id, attempt, said.number - 1)
+        if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
+            board.note_end(job_id, attempt, request_body.number - 1)
         require_accepted(services, job_id, [job_id])
     lacking = board.next_of(job_id, attempt)
-    if lacking < said.number and (said.oldest or said.number) < said.number:
+    if (
+        lacking < request_body.number
+        and (request_body.oldest or request_body.number) < request_body.number
+    ):
         return PiecesAnswer(lacking)
-    step = b"" if said.step is UNSET else json.format(said.step, indent=-1)
+    step = b"" if request_body.step is UNSET else json.format(request_body.step, indent=-1)
     if len(step) > STEP_BYTES_MAX:
-        told = f"the name of a step has {STEP_BYTES_MAX} bytes at most"
+        told = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
         raise ProblemError("validation", told, pointer="/step")
-    texts = [json.format(piece, indent=-1) for piece in said.pieces]
-    item = PiecesItem(job_id, attempt, said.number, texts, step, said.restarts, said.is_last)
+    texts = [json.format(piece, indent=-1) for piece in request_body.pieces]
+    item = PiecesItem(
+        job_id,
+        attempt,
+        request_body.number,
+        texts,
+        step,
+        request_body.restarts,
+        request_body.is_last,
+    )
     board.take(worker_id, [item])
     return PiecesAnswer(board.next_of(job_id, attempt))
 
@@ -355,3 +376,25 @@ async def release(call: Call[ReleaseRequest, Query]) -> None:
     measure_end(call.services, worker_id, job_id, attempt, call.body)
     refused = await call.services.registry.release(worker_id, [job_id], [attempt])
     require_accepted(call.services, job_id, refused)
+
+
+async def attempts_of(services: Services, held: Sequence[HeldAttempt]) -> list[tuple[int, int]]:
+    """Parses attempts into (job id, attempt) pairs without blocking. Raises ProblemError."""
+    slices, found = Slices(services.clock), list[tuple[int, int]]()
+    for start in range(0, len(held), ATTEMPTS_AT_ONCE):
+        part = held[start : start + ATTEMPTS_AT_ONCE]
+        found += [(parse_job_id(each.job_id), each.attempt) for each in part]
+        await slices.step()
+    return found
+
+
+async def attempt_answers(
+    services: Services, attempts: Sequence[tuple[int, int]]
+) -> list[AttemptAnswer]:
+    """Converts (job id, attempt) pairs to their API form without blocking the event loop."""
+    slices, answers = Slices(services.clock), list[AttemptAnswer]()
+    for start in range(0, len(attempts), ATTEMPTS_AT_ONCE):
+        part = attempts[start : start + ATTEMPTS_AT_ONCE]
+        answers += [AttemptAnswer(str(job_id), attempt) for job_id, attempt in part]
+        await slices.step()
+    return answers

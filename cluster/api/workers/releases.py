@@ -1,4 +1,4 @@
-"""GET /v1/workers/releases: of which releases of the code workers are, and what waits for them."""
+"""GET /v1/workers/releases: counts the workers and waiting jobs of each application release."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.plan import COUNT_MAX
 from quorate.wire.parsing.releases import RELEASE
 from quorate.wire.workers import ReleasesAnswer, ReleaseView
 
-RELEASES_MAX = 1_000  # the newest: their names are the users'
+RELEASES_MAX = 1_000  # Users choose the names, so only the newest are listed.
 
 routes = Routes("workers")
 
@@ -22,12 +22,12 @@ routes = Routes("workers")
 @routes.add(
     "GET",
     "/v1/workers/releases",
-    "Count workers and jobs by the release of the code that they have or want",
+    "Count workers and jobs by application release",
     need=READ_QUEUE,
 )
 async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
-    """The release of which a worker came last is the first; those that only jobs want come before
-    all. A worker without a release counts under null."""
+    """Releases that jobs wait for but no worker has come first. The others follow, starting with
+    that of the newest worker. Workers without a release are counted under null."""
     services, who, found = call.services, WHO.get(), dict[str, Counter[str]]()
     state, slices = services.raft.state, Slices(services.clock)
     for row in reversed([*table.offering(state, COUNT_MAX)]):
@@ -40,7 +40,7 @@ async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
         counts["slots"] += row.spec.slots
         counts["running"] += len(row.running)
     wanted = dict[str, Counter[str]]()
-    for lane in list(services.ready.all_placed()):  # others change them meanwhile
+    for lane in list(services.ready.all_placed()):  # Copy, because lanes change during awaits.
         await slices.step()
         if not (name := release_of(lane.wants)) or lane.head() is None or not who.sees(lane.queue):
             continue

@@ -1,7 +1,7 @@
-"""What one worker reports, on its way into the log: in order, one command at a time.
+"""Commits the results that one worker reports, in order and one command at a time.
 
-Frames that arrive while a command is in flight share the next one; each gets its own answer.
-Successes, which are nearly all, go without a task and a future of their own.
+Frames that arrive while a command is in flight share the next command, and each frame gets its own
+acknowledgement. Successes, the common case, need no task or future of their own.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
 from quorate.wire.parsing.nesting import SHALLOW_BYTES
 
 RESULTS_MERGED_MAX = 5_000  # items in one command, unless a single frame has more
-FRAME_RESULTS_MAX = 16_384  # what workers of ours send at a time; others are booked in parts
-ENDS_MAX = 1_000  # failures, or jobs that are handed back, in one command: each is a case by itself
+FRAME_RESULTS_MAX = 16_384  # the most that our workers send; larger frames are split
+ENDS_MAX = 1_000  # failures or released jobs per command, because each is handled individually
 OVERLOAD_TRIES_MAX = 50
 OVERLOAD_PAUSE_SECONDS = 0.1
-LOOKED_AT_ONCE_BYTES = 256 << 10  # of outputs; the loop waits about 6 ms for the costliest
+LOOKED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 6 ms at worst
 
 
 class ReportIntake:
-    """The results of one connection. `items` counts those without an answer; `has_ended` means that
-    no more are booked, as one could not be."""
+    """The result pipeline of one connection. `items` counts the unacknowledged results. `has_ended`
+    means that no more results are committed, because a commit failed or `stop` was called."""
 
     def __init__(
         self,
@@ -41,21 +41,21 @@ class ReportIntake:
         put: Callable[[bytes], None],
         ended: Callable[[Exception], None],
     ) -> None:
-        """`put` takes frames to the worker, `ended` is told once why results are not booked."""
+        """`put` sends a frame to the worker. `ended` is called once if a commit fails."""
         self.items = 0
         self.has_ended = False
-        self.measures: StreamMeasures | None = None  # if the worker has said any
+        self.measures: StreamMeasures | None = None  # set once the worker sends measurements
         self._registry = registry
         self._worker_id = worker_id
         self._outputs = outputs
         self._output_max_bytes = outputs.bytes_max
         self._put = put
         self._ended = ended
-        # Empty ones are nothing, as many connections wait for long and a list for each that lives
-        # that long is one more for the collector to look at.
+        # None stands for an empty list, so idle connections give the garbage collector less to
+        # scan.
         self._waiting: list[Results] | None = None
         self._taken: Sequence[Results] = ()  # in flight
-        self._refused: list[int] | None = None  # of the frame whose first parts are booked
+        self._refused: list[int] | None = None  # stale ids from earlier parts of a split frame
         self._tries_left = 0
         self._retry: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
@@ -75,13 +75,13 @@ class ReportIntake:
                 self._waiting.append(part)
 
     async def moved(self) -> None:
-        """Until some more were booked, or none will be."""
+        """Waits until more results are committed or a commit has failed."""
         if self._moved is None:
             self._moved = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._moved)
 
     def stop(self) -> None:
-        """Nobody is told any more; what is in flight may be booked or not."""
+        """Stops committing and acknowledging. The command in flight may still be committed."""
         self.has_ended = True
         self._waiting = None
         if self._retry is not None:
@@ -92,7 +92,7 @@ class ReportIntake:
     # -- one command after the other -------------------------------------------------------------
 
     def _next(self, waiting: list[Results]) -> None:
-        """The oldest frame and those of its kind that follow, up to a bound."""
+        """Proposes the oldest waiting frame and the following frames of its type, up to a limit."""
         kind, items, count = type(waiting[0]), 0, 0
         items_max = RESULTS_MERGED_MAX if kind is Completed else ENDS_MAX
         for frame in waiting:
@@ -112,7 +112,7 @@ class ReportIntake:
         self._tries_left -= 1
         done = _joined(self._taken)
         if done is None or self._has_fault(done):
-            self._task = asyncio.create_task(self._by_hand(self._taken))
+            self._task = asyncio.create_task(self._commit_in_task(self._taken))
             return
         if self.measures is not None:
             self.measures.before_ends(done.job_ids)
@@ -126,7 +126,7 @@ class ReportIntake:
         return Report(self._worker_id, done.job_ids, done.attempts, done.outputs, logs, self)
 
     def booked(self, refused: list[int]) -> None:
-        """All that is in flight, but for these."""
+        """Acknowledges the committed frames and starts the next. `refused` lists stale job ids."""
         taken, self._taken = self._taken, ()
         if self.has_ended:
             return
@@ -142,12 +142,12 @@ class ReportIntake:
             else:
                 self._refused = None
                 self._put(encode(Ack(frame.seq, mine)))
-        self._tell_moved()
+        self._notify_progress()
         if self._waiting is not None:
             self._next(self._waiting)
 
     def failed(self, error: Exception) -> None:
-        """Tried again if nothing was proposed for want of room."""
+        """Handles a failed proposal: retries it if the proposer was overloaded, or else stops."""
         if self.has_ended:
             return
         if isinstance(error, Overloaded) and self._tries_left > 0:
@@ -155,10 +155,10 @@ class ReportIntake:
             self._retry = loop.call_later(OVERLOAD_PAUSE_SECONDS, self._propose)
             return
         self.has_ended = True
-        self._tell_moved()
+        self._notify_progress()
         self._ended(error)
 
-    def _tell_moved(self) -> None:
+    def _notify_progress(self) -> None:
         moved, self._moved = self._moved, None
         if moved is not None and not moved.done():
             moved.set_result(None)
@@ -166,7 +166,7 @@ class ReportIntake:
     # -- what is rare ----------------------------------------------------------------------------
 
     def _has_fault(self, done: Completed) -> bool:
-        """Whether an output is not kept, or that takes long to find out."""
+        """Returns whether the slow path is needed: an output is invalid or slow to check."""
         if not done.outputs:
             return False
         sizes = [len(output) for output in done.outputs if output]
@@ -176,16 +176,16 @@ class ReportIntake:
             fault_of(output, self._output_max_bytes) for output in done.outputs
         )
 
-    async def _by_hand(self, taken: Sequence[Results]) -> None:
+    async def _commit_in_task(self, taken: Sequence[Results]) -> None:
         try:
             refused = await self._commit(taken)
-        except Exception as error:  # whatever it is, the worker waits for an answer
+        except Exception as error:  # The worker waits for a response, whatever the error.
             self.failed(error)
         else:
             self.booked(refused)
 
     async def _commit(self, taken: Sequence[Results]) -> list[int]:
-        """One command for frames of one kind. Returns the refused ids."""
+        """Commits frames of one type and returns the ids of the rejected jobs."""
         registry, worker_id = self._registry, self._worker_id
         errors: list[AttemptError] = []
         held: list[Held] = []
@@ -207,7 +207,8 @@ class ReportIntake:
         return await self._commit_kept(done) if done is not None else []
 
     async def _commit_kept(self, done: Completed) -> list[int]:
-        """An output that is not kept fails its job for good, and no other one."""
+        """Commits successes. A job with an invalid output fails permanently; the others
+        complete."""
         faults = await self._faults(done)
         refused = []
         if faults:
@@ -220,14 +221,14 @@ class ReportIntake:
         )
 
     async def _faults(self, done: Completed) -> dict[int, Fault]:
-        """By their index; others may run in between."""
+        """Checks the outputs without blocking, and returns the faults by index."""
         faults: dict[int, Fault] = {}
-        looked_at = 0
+        checked_bytes = 0
         for index, output in enumerate(done.outputs or ()):
-            looked_at += len(output or b"")
-            if looked_at > LOOKED_AT_ONCE_BYTES:
+            checked_bytes += len(output or b"")
+            if checked_bytes > LOOKED_AT_ONCE_BYTES:
                 await asyncio.sleep(0)
-                looked_at = len(output or b"")
+                checked_bytes = len(output or b"")
             fault = self._outputs.fault_of(done.job_ids[index], output)
             if fault is not None:
                 faults[index] = fault
@@ -235,7 +236,7 @@ class ReportIntake:
 
 
 def _joined(taken: Sequence[Results]) -> Completed | None:
-    """Successes as one; None if there are none, or other results."""
+    """Merges the `Completed` frames into one. Returns None if there are no successes."""
     done = [frame for frame in taken if isinstance(frame, Completed)]
     whole = frames.joined(done) if done else None
     return whole if whole is not None and whole.job_ids else None

@@ -1,4 +1,4 @@
-"""/v1/workers: who runs jobs, and sending workers away."""
+"""/v1/workers: the routes that list, show, drain and deregister workers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.machine import views
 from cluster.machine.views import WorkerView
 from quorate.wire import workers as wire
 
-RUNNING_SHOWN_MAX = 10_000  # jobs; a worker may have twenty times as many
+RUNNING_SHOWN_MAX = 10_000  # job ids; a worker may hold twenty times as many
 
 routes = Routes("workers")
 
@@ -31,13 +31,14 @@ def unknown_worker(worker_id: int) -> ProblemError:
 
 
 def is_without_key(services: Services, worker_id: int) -> bool:
-    """Whether keys are asked for, and the worker shows none: it goes on for the grace alone."""
+    """Returns whether API keys are required and this worker has none. Such a worker runs only until
+    the grace period ends."""
     is_on = views.opening(services.raft.state) is not None
     return is_on and services.registry.lacks_key(worker_id)
 
 
 def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
-    """A worker as this node knows it; liveness is known to the leader only."""
+    """Returns the API representation of a worker. Only the leader knows its liveness."""
     text_id, spec = f"w{view.id}", view.spec
     seen_ms = services.registry.last_seen_ms(view.id)
     blocked_seconds = services.registry.blocked_seconds(view.id)
@@ -70,7 +71,7 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
 
 
 def parse_own(call: Call[Any, Any]) -> int:
-    """The worker in the path. Raises unknown_worker, also for one that is not for who asks."""
+    """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
     worker_id = parse_worker_id(call.path("worker_id"))
     if WHO.get().queues and not sees_worker(call.services, worker_id):
         raise unknown_worker(worker_id)
@@ -78,14 +79,14 @@ def parse_own(call: Call[Any, Any]) -> int:
 
 
 def find_worker(services: Services, worker_id: int) -> WorkerView:
-    """Raises unknown_worker."""
+    """Returns the worker with this id. Raises unknown_worker."""
     view = views.worker(services.raft.state, worker_id)
     if view is None:
         raise unknown_worker(worker_id)
     return view
 
 
-@routes.add("GET", "/v1/workers", "List workers in the order in which they came", need=READ_QUEUE)
+@routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
 async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
     limit, after_id = call.query.limit, decode_cursor(call.query.cursor)
     found = views.workers(call.services.raft.state, after_id, limit + 1, WHO.get().seen)
@@ -104,7 +105,7 @@ async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
 @routes.add(
     "POST",
     "/v1/workers/{worker_id}/drain",
-    "Give a worker nothing more; it finishes and leaves",
+    "Drain a worker: it gets no new jobs, finishes its running ones and exits",
     need=LEAVE,
 )
 async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
@@ -117,7 +118,7 @@ async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
 @routes.add(
     "DELETE",
     "/v1/workers/{worker_id}",
-    "Deregister a worker; what it runs goes to others",
+    "Deregister a worker; its running jobs go to other workers",
     need=LEAVE,
 )
 async def remove_worker(call: Call[None, Query]) -> None:

@@ -1,4 +1,4 @@
-"""/v1/scaling: how many workers each pool needs; and workers that leave by name."""
+"""/v1/scaling: reports how many workers each pool needs, and drains workers to scale a pool in."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
 
-NAMED_MAX = 10  # pools that an error tells
+NAMED_MAX = 10  # the most pools that an error message lists
 
 routes = Routes("workers")
 
 
 class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`pool`: this one alone. `target_seconds`: no job shall wait for longer; else as is set.
-    `worker_slots`: of a worker, for pools that have never had one; 16 unless it is said."""
+    """`pool` selects one pool. `target_seconds` is the longest that a job should wait, and defaults
+    to the cluster's setting. `worker_slots` is the number of slots per worker for pools that never
+    had a worker (default 16)."""
 
     pool: wire.PoolName | None = None
     target_seconds: Annotated[float, Meta(ge=1, le=wire.TARGET_SECONDS_MAX)] | None = None
@@ -35,7 +36,7 @@ class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 async def pools_of(
     scaling: Scaling, target_s: float = 0, *, misses_one: bool = False
 ) -> dict[str, Need]:
-    """Those that serve no queue but those of who asks, by the names that he knows."""
+    """Returns the needs of the pools whose queues the caller may all see, by pool name."""
     who, slices = WHO.get(), Slices(scaling.clock)
     seen: dict[PoolKey, Need] = {}
     found = await scaling.look(target_s, misses_one=misses_one)
@@ -48,35 +49,38 @@ async def pools_of(
 
 
 async def _only(scaling: Scaling, name: str, target_s: float = 0) -> Need:
-    """Raises unknown_pool or ambiguous_pool."""
+    """Returns the need of the pool with this name. Raises unknown_pool or ambiguous_pool."""
     pools = await pools_of(scaling, target_s)
-    if name not in pools:  # its first workers may have come a moment ago
+    if name not in pools:  # Its first workers may have just registered.
         pools = await pools_of(scaling, target_s, misses_one=True)
     if name in pools:
         return pools[name]
     like = [each for each in pools if each.startswith(f"{name}#")]
     if like:
-        told = (f"several pools are called {name}: say {' or '.join(like[:NAMED_MAX])}, or ") + (
+        message = (f"several pools are called {name}: say {' or '.join(like[:NAMED_MAX])}, or ") + (
             "use a key of one tenant, because several tenants use this label"
             if all(pools[each].pool.key[0] for each in like)
             else "start the workers of each with `--label pool=NAME`"
         )
-        raise ProblemError("ambiguous_pool", told)
+        raise ProblemError("ambiguous_pool", message)
     known = ", ".join([*pools][:NAMED_MAX]) or "none yet"
-    told = f"no workers of a pool {name!r:.250} have been there, and no such queue has jobs"
-    raise ProblemError("unknown_pool", f"{told}; known: {known}")
+    message = (
+        f"no workers of a pool {name!r:.250} have ever registered, and no queue of that name "
+        "has jobs"
+    )
+    raise ProblemError("unknown_pool", f"{message}; known: {known}")
 
 
 @routes.add(
     "GET",
     "/v1/scaling",
-    "Tell how many slots and workers each pool needs, and why",
+    "Show how many slots and workers each pool needs, and why",
     need=READ_QUEUE,
     problems=("unknown_pool", "ambiguous_pool"),
 )
 async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
-    """What more workers would not help asks for none: jobs that are paused, limited or wait for
-    others. What will be due soon counts already."""
+    """Jobs that more workers would not help are not counted: those that are paused, limited or
+    waiting for other jobs. Jobs that will be due soon are counted."""
     scaling, target_s = call.services.scaling, call.query.target_seconds or 0
     if call.query.pool is None:
         pools = every = await pools_of(scaling, target_s)
@@ -86,7 +90,7 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     slots, slices = call.query.worker_slots or 0, Slices(call.services.clock)
     views = list[wire.PoolView]()
     counted_in: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
-    for name, need in every.items():  # each queue that nobody has served is one
+    for name, need in every.items():  # Each queue that was never served counts as a pool.
         await slices.step()
         counted_in.update(dict.fromkeys(need.pool.key[1] if need.waiting else (), name))
     for name, need in pools.items():
@@ -108,30 +112,30 @@ def view_of(
 
 
 def _why(need: Need, counted_in: Mapping[str, str]) -> str:
-    said = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
+    reasons = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
     if need.waiting:
-        said.append(f"jobs that wait: {need.waiting:.0f}")
+        reasons.append(f"jobs that wait: {need.waiting:.0f}")
     if need.due:
-        said.append(f"due within {need.lead_ms / 1000:.0f} s: {need.due:.0f}")
+        reasons.append(f"due within {need.lead_ms / 1000:.0f} s: {need.due:.0f}")
     if need.waiting or need.due:
-        said.append(f"work: about {need.work_s:.0f} s")
+        reasons.append(f"work: about {need.work_s:.0f} s")
     if need.held:
-        said.append(f"held by {', '.join(sorted(need.held))}: {need.held.total()}")
+        reasons.append(f"held by {', '.join(sorted(need.held))}: {need.held.total()}")
     label, queues, _ = need.pool.key
     other = next((counted_in[queue] for queue in queues if queue in counted_in), None)
-    if other is not None and not (said or label or need.pool.workers):
+    if other is not None and not (reasons or label or need.pool.workers):
         return (
             f"jobs wait in pool {other}, which serves some of the same queues. If that pool "
             "replaced this one, start its workers with `--label pool=NAME`, so that its name no "
             "longer changes with its queues"
         )
-    return "; ".join(said) or "nothing waits"
+    return "; ".join(reasons) or "nothing waits"
 
 
 @routes.add(
     "POST",
     "/v1/workers/release",
-    "Let some workers of a pool finish and leave: those that lose least",
+    "Drain some workers of a pool, choosing those that lose the least work",
     need=LEAVE,
     once=lambda body: body.keep is None,
     problems=("unknown_pool", "ambiguous_pool"),

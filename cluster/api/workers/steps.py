@@ -1,5 +1,7 @@
-"""Steps that have completed, as workers say them by their stream, and functions that begin. What is
-not answered here they say once more by requests, which tell why."""
+"""Handles the `steps` and `begin` frames of the worker stream: the fast path for durable functions.
+
+A 0 in a response makes the worker repeat that item over HTTP, where it gets a detailed answer.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +23,19 @@ from quorate.wire.frames.from_worker import Begin, Held, Steps
 def take(
     services: Services, worker_id: int, frame: Steps | Begin, put: Callable[[bytes], None]
 ) -> None:
-    """`put` takes the answer to the worker."""
+    """Handles one frame. `put` sends the response to the worker."""
     if isinstance(frame, Steps):
         _save(services, worker_id, frame, put)
     else:
-        told = [_begun(services, worker_id, item) for item in frame.items]
-        put(encode(Begun(frame.seq, [created for created, _ in told], [has for _, has in told])))
+        starts = [_begun(services, worker_id, item) for item in frame.items]
+        put(
+            encode(Begun(frame.seq, [created for created, _ in starts], [has for _, has in starts]))
+        )
 
 
 def _begun(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
-    """When its job was created, and whether that holds anything; 0: it is no new one."""
+    """Returns a new function's creation time and whether it holds locks or limits. The time is 0 if
+    the worker must ask over HTTP, for example because steps are already saved."""
     state = services.raft.state
     view = views.job(state, item.job_id)
     if view is None or (view.attempt, view.worker_id) != (item.attempt, worker_id):
@@ -55,8 +60,8 @@ def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes
         for item in frame.items
     ]  # fmt: skip
 
-    def answer(booked: Future[Result]) -> None:
-        result = None if booked.cancelled() or booked.exception() else booked.result()
+    def answer(proposal: Future[Result]) -> None:
+        result = None if proposal.cancelled() or proposal.exception() else proposal.result()
         codes = result.codes if isinstance(result, PerJob) else [1] * len(moves)
         put(encode(Saved(frame.seq, _numbers(services, moves, codes))))
 
@@ -67,7 +72,8 @@ def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes
 
 
 def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[int]:
-    """Of what was saved; a function has one frame at a time, so these are its last ones."""
+    """Returns the record number of each saved step, or 0. A function sends one frame at a time, so
+    these are its last records."""
     numbers, last = [0] * len(moves), dict[int, int]()
     room, rows = services.step_room, services.raft.state.tables.functions.by_job
     is_ample = room.is_ample
@@ -77,7 +83,7 @@ def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[in
         if codes[place] or (not is_ample and room.pause_seconds(job_id)):
             continue
         records = rows[job_id].records if job_id in rows else ()
-        if job_id not in last and records and records[-1].kind == COMPLETED:  # nearly all
+        if job_id not in last and records and records[-1].kind == COMPLETED:  # the usual case
             numbers[place] = last[job_id] = len(records)
         else:
             numbers[place] = last[job_id] = last_own(services, job_id, last.get(job_id, AFTER_ALL))

@@ -1,8 +1,8 @@
-"""GET /v1/workers/stream: one WebSocket per worker, pushed jobs one way, results the other.
+"""GET /v1/workers/stream: one WebSocket per worker, which pushes jobs and receives results.
 
-The connection only translates: what a frame means is the registry's to decide, and how results are
-booked that of its `ReportIntake`. A worker that does not read what it is sent is cut off, one that
-sends results faster than they can be committed is not read from.
+The connection only translates frames. The registry acts on them, and a `ReportIntake` commits the
+results. A worker that stops reading is disconnected. If a worker sends results faster than they can
+be committed, the connection stops reading from it.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ routes = Routes("workers")
 T = TypeVar("T")
 
 REGISTER_SECONDS = 10.0
-REPORTS_AT_ONCE = 1_000  # of progress, or lines of log
-DONE_AT_ONCE = 16_384  # what workers of ours send at a time
+REPORTS_AT_ONCE = 1_000  # progress or log items handled between yields
+DONE_AT_ONCE = 16_384  # the most results that our workers send in one frame
 RESULTS_WAITING_MAX = 20_000  # items; beyond this the socket is not read
-ELSEWHERE_MS = 1_000  # until a job looks for another worker again
+ELSEWHERE_MS = 1_000  # the delay of a job that this worker is too old to resume
 
 KEYRING: web.AppKey[Keyring] = web.AppKey("keyring", Keyring)
 CONNECTIONS: web.AppKey[set[Any]] = web.AppKey("connections", set[Any])
@@ -78,14 +78,14 @@ async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
         raise ProblemError("upgrade_required", "open this address as a WebSocket")
     await socket.prepare(request)
     connection = Connection(services, socket, request)
-    # A server that gives up on the request must not take away the time to book what has arrived.
+    # Shielded, so that received results are committed even if the server cancels the request.
     connection.task = asyncio.create_task(_serve(connection, request.app[CONNECTIONS]))
     await asyncio.shield(connection.task)
     return socket
 
 
 async def _pieces(items: list[T]) -> AsyncIterator[list[T]]:
-    """All of them; others run in between."""
+    """Yields the items in chunks and lets other tasks run in between."""
     yield items[:REPORTS_AT_ONCE]
     for start in range(REPORTS_AT_ONCE, len(items), REPORTS_AT_ONCE):
         await asyncio.sleep(0)
@@ -101,7 +101,7 @@ async def _serve(connection: Connection, connections: set[Any]) -> None:
 
 
 async def close_all(app: web.Application) -> None:
-    """The node stops: every worker is told to go elsewhere."""
+    """Tells every worker to connect to another node, because this node is stopping."""
     connections = app[CONNECTIONS]
     for connection in list(connections):
         connection.close_moved(connection.services.raft.leader_http)
@@ -115,23 +115,23 @@ class Connection:
     ) -> None:
         self.services = services
         self.worker_id = 0
-        self.task: asyncio.Task[None] | None = None  # kept, or nobody would hold it
+        self.task: asyncio.Task[None] | None = None  # a reference that keeps the task alive
         self._registry = services.registry
         self._socket = socket
         self._address = request.remote or ""
         self._keyring = request.app[KEYRING]
         self._credential = credential_in(request.headers)
         self._prefix = WHO.get().prefix
-        self._why_leaving = ""  # as its key has ended
+        self._why_leaving = ""  # set when the worker's API key is no longer valid
         self._said_bye = False
-        self._columns = False  # whether the worker reads them
-        self._nulls = False  # whether it tells null from no payload
-        self._wakes = False  # whether it reads that waits of functions have ended
-        self._origins = False  # whether it reads in which trace a job was submitted
+        self._columns = False  # The worker accepts columnar job frames.
+        self._nulls = False  # The worker distinguishes a null payload from none.
+        self._wakes = False  # The worker accepts `woken` frames for durable functions.
+        self._origins = False  # The worker accepts trace context in payloads.
         self._member_changes = request.app[MEMBER_CHANGES]
         self._ttl_s = services.settings.worker_ttl_seconds
         self._outbox = FrameQueue(socket, request.transport, self._ttl_s)
-        self._intake: ReportIntake | None = None  # once it is registered
+        self._intake: ReportIntake | None = None  # set after registration
 
     # -- Sink: called by the registry, never blocks ------------------------------------------------
 
@@ -155,11 +155,11 @@ class Connection:
             if rest:
                 self._outbox.put(frames.encode_jobs(rest))
             return
-        for part in frames.in_parts(rest):  # written when their turn comes: until then no copies
+        for part in frames.in_parts(rest):  # encoded on sending, to avoid copies in the queue
             self._outbox.put_later(partial(frames.encode_jobs, part))
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
-        """A worker of an older release would do again what these have done."""
+        """Filters out and postpones jobs with saved steps, which an old worker would run again."""
         refused = [row for row in rows if row.has_steps]
         if refused and self._intake is not None:
             self._intake.add(frames.put_off(refused, self.worker_id, ELSEWHERE_MS))
@@ -168,7 +168,8 @@ class Connection:
         return [row for row in rows if not row.has_steps]
 
     def _give_back(self, credit: int) -> None:
-        """Later than the jobs look for a worker, or they would find the same one."""
+        """Restores the credit of postponed jobs. It runs after they are due again, so that they do
+        not return to this worker."""
         session = self._registry.sessions.get(self.worker_id)
         if session is not None and session.sink is self:
             self._registry.grant(self.worker_id, credit)
@@ -186,8 +187,8 @@ class Connection:
             self._outbox.put(encode(from_node.Woken(attempts)))
 
     def send_drain(self) -> None:
-        cure = "start it again with one that is good, in QUORATE_KEY or with --key-file"
-        why = f"{self._why_leaving}: {cure}" if self._why_leaving else ""
+        advice = "restart the worker with a valid key, in QUORATE_KEY or with --key-file"
+        why = f"{self._why_leaving}: {advice}" if self._why_leaving else ""
         self._outbox.put(frames.encode_brief(from_node.Drain(why)))
 
     def heard(self) -> None:
@@ -197,24 +198,27 @@ class Connection:
         self._outbox.close(encode(from_node.Moved(leader_http)))
 
     def _name_in_tenant(self, queue: str) -> str:
-        """Its name inside of the worker's tenant."""
+        """Removes the worker's tenant prefix from a queue name."""
         return queue.removeprefix(self._prefix)
 
     def is_welcome(self) -> bool:
-        """Whether the key that this connection was opened with is still there. If not, the
-        connection ends; at once, when it was just revoked."""
+        """Returns whether the connection's API key is still valid, and closes it if not."""
         if "work" in self._keyring.connected(self._credential).rights:
             return True
         self._outbox.close(
-            encode(from_node.Error("unauthorized", "this worker's key is not good any more"))
+            encode(from_node.Error("unauthorized", "this worker's key is no longer valid"))
         )
         return False
 
     async def _finish_with_key(self) -> None:
-        """A key that has ended takes no running job with it: the worker gets no others."""
+        """Drains the worker if its key has expired or is now required, so that its jobs finish."""
         who = self._keyring.connected(self._credential)
         if not self._why_leaving and self._keyring.has_ended(who):
-            why = "its key has expired" if who.id else "it has no key, and now they are asked for"
+            why = (
+                "its key has expired"
+                if who.id
+                else "it has no key, and the cluster now requires one"
+            )
             self._why_leaving = why
             log.warning("worker w%d finishes its jobs and leaves: %s", self.worker_id, why)
             await self._registry.drain(self.worker_id)
@@ -222,7 +226,7 @@ class Connection:
     # -- the conversation ------------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """From the first frame to the last; returns when the socket is closed."""
+        """Serves the connection from registration until the socket is closed."""
         writer = asyncio.create_task(self._outbox.run())
         try:
             if await self._register():
@@ -237,7 +241,7 @@ class Connection:
             await self._end(writer)
 
     async def _register(self) -> bool:
-        """The first frame. False when the worker was gone before it came."""
+        """Handles the `register` frame. Returns False if the worker disconnected first."""
         try:
             async with asyncio.timeout(REGISTER_SECONDS):
                 message = await self._socket.receive()
@@ -299,7 +303,7 @@ class Connection:
         return True
 
     def _send_members(self) -> None:
-        """Where to look for the cluster when this node is gone."""
+        """Sends the members' addresses, so that the worker can fail over."""
         self._outbox.put(encode(from_node.Members(self.services.raft.addresses())))
 
     async def _read(self) -> None:
@@ -308,7 +312,7 @@ class Connection:
             message = await socket.receive()
             if message.type is not WSMsgType.BINARY:
                 if message.type is WSMsgType.TEXT:
-                    raise BadFrame("frames are binary")
+                    raise BadFrame("frames must be binary, not text")
                 return
             if not self.is_welcome():
                 return
@@ -333,9 +337,9 @@ class Connection:
             case from_worker.Credit():
                 self._registry.grant(worker_id, frame.count)
             case from_worker.Progress() | from_worker.Log():
-                await self._show(frame)
+                await self._take_live_reports(frame)
             case from_worker.Checkpoint():
-                await self._keep(frame)
+                await self._save_checkpoints(frame)
             case from_worker.Pieces():
                 self._take_pieces(frame)
             case from_worker.Steps() | from_worker.Begin():
@@ -351,10 +355,10 @@ class Connection:
                 self._registry.overrunning(worker_id, [(i.job_id, i.attempt) for i in frame.items])
             case from_worker.Drain():
                 await self._registry.drain(worker_id)
-            case from_worker.Heartbeat() | from_worker.Bye():  # being heard is all one is for
+            case from_worker.Heartbeat() | from_worker.Bye():  # A heartbeat only needs to arrive.
                 self._said_bye = isinstance(frame, from_worker.Bye)
             case from_worker.Register():
-                raise BadFrame("a connection registers once")
+                raise BadFrame("a connection may send only one register frame")
 
     async def _take_done(self, frame: from_worker.Done) -> None:
         for part in frames.columns_of(frame, DONE_AT_ONCE):
@@ -362,8 +366,8 @@ class Connection:
             if part.seq == frames.PART:
                 await asyncio.sleep(0)
 
-    async def _show(self, frame: from_worker.Progress | from_worker.Log) -> None:
-        """Of jobs that run."""
+    async def _take_live_reports(self, frame: from_worker.Progress | from_worker.Log) -> None:
+        """Passes the progress reports or live log lines of running jobs to the registry."""
         if isinstance(frame, from_worker.Log):
             async for lines in _pieces(frame.items):
                 texts = [(i.job_id, i.attempt, i.text, i.is_all) for i in lines]
@@ -373,15 +377,16 @@ class Connection:
             items = [(i.job_id, i.attempt, i.fraction, i.message) for i in reports]
             self._registry.progress(self.worker_id, items)
 
-    async def _keep(self, frame: from_worker.Checkpoint) -> None:
-        """Nothing else is read meanwhile: what follows may be the result of the same attempt."""
+    async def _save_checkpoints(self, frame: from_worker.Checkpoint) -> None:
+        """Commits checkpoints before reading on, because the attempt's result may come next."""
         if self.services.raft.feature_level >= COMMAND_LEVELS[SaveCheckpoints]:
             items = [(i.job_id, i.attempt, i.state) for i in frame.items]
             await self._registry.checkpoint(self.worker_id, items)
 
     def _take_pieces(self, frame: from_worker.Pieces) -> None:
-        """A worker says all again when it has registered. What comes before that, to a node that
-        has led before and leads again, would stand there without the pieces before it."""
+        """Stores stream chunks, but only from the worker's current session. A worker resends all
+        chunks after it registers, and chunks from an older session would lack their
+        predecessors."""
         session = self._registry.sessions.get(self.worker_id)
         if session is None or session.sink is not self:
             return
@@ -392,7 +397,7 @@ class Connection:
         self._outbox.put(encode(from_node.Ack(frame.seq)))
 
     async def _take_results(self, frame: Results) -> None:
-        """Queue results for the booker; with too many waiting, read no further for now."""
+        """Queues results for commit, and stops reading while too many are waiting."""
         if frame.credit:
             # The slots are free whatever becomes of the commit.
             self._registry.grant(self.worker_id, frame.credit)
@@ -404,21 +409,29 @@ class Connection:
                 await intake.moved()
 
     def _results_end(self, error: Exception) -> None:
-        """Some were not booked. They are not acknowledged, so the worker says them again: here, or
-        to whoever leads by then."""
+        """Closes the connection after a failed commit. The results were not acknowledged, so the
+        worker resends them when it reconnects to the leader."""
         match error:
             case NotLeader() | OutcomeUnknown():
                 self._send_away()
             case Overloaded():
                 self._outbox.close(encode(from_node.Error("try_again", str(error))))
             case _:
-                log.error("results of worker w%d were not booked", self.worker_id, exc_info=error)
+                log.error(
+                    "results of worker w%d could not be committed; the worker will send them again",
+                    self.worker_id,
+                    exc_info=error,
+                )
                 self._outbox.close(
-                    encode(from_node.Error("try_again", "the results were not booked"))
+                    encode(
+                        from_node.Error(
+                            "try_again", "the results could not be committed; send them again"
+                        )
+                    )
                 )
 
     def _send_away(self) -> None:
-        """At once if somebody leads; else for a moment the registry may learn who does."""
+        """Redirects the worker to the leader, after a short wait if no leader is known yet."""
         leader_http = self.services.raft.leader_http
         if leader_http is not None:
             self.close_moved(leader_http)
@@ -429,14 +442,14 @@ class Connection:
         self.close_moved(self.services.raft.leader_http)
 
     async def _end(self, writer: asyncio.Task[None]) -> None:
-        """Book what has arrived, tell the registry, close the socket."""
+        """Commits the received results, notifies the registry and closes the socket."""
         self._member_changes.forget(self._send_members)
         if self._intake is not None:
             await self._finish_intake(self._intake)
-            self._intake = None  # it knows this connection: nobody else is to part the two
+            self._intake = None  # breaks the reference cycle with this connection
         if self.worker_id:
-            # First, so that the registry does not send `moved` to who leaves: that means "come
-            # back".
+            # Disconnect first. Otherwise the registry would send `moved`, which makes a departing
+            # worker reconnect.
             self._registry.disconnected(self.worker_id, self)
             if self._said_bye:
                 with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):

@@ -1,4 +1,5 @@
-"""PUT /v1/jobs/{job_id}/waits: what a running job waits for, unless that would be for ever."""
+"""PUT /v1/jobs/{job_id}/waits: records what a running job waits for, and rejects a wait that would
+deadlock."""
 
 from __future__ import annotations
 
@@ -23,15 +24,16 @@ from quorate.wire.workers import WaitsRequest
 routes = Routes("workers")
 
 CURE = (
-    "Limits and resources, and slots of processes, are held until a job ends, also while it waits: "
-    "give what it waits for others, as a queue of its own, or use steps of a workflow"
+    "Limits and resources, and slots of processes, are held until a job ends, also while "
+    "it waits: give the awaited job separate ones, such as its own queue, or use steps "
+    "of a workflow"
 )
 PLACES = {
     "queue": "a place in queue {}",
     "task": "a place for task {}",
     "key": "a place for {}",
     "tenant": "a place of tenant {}",
-    "breaker": "{} to be back, which one job tries",
+    "breaker": "the circuit breaker of {} to close",
     "resource": "{} of a worker",
     "slot": "a slot of a worker",
 }
@@ -40,7 +42,7 @@ PLACES = {
 @routes.add(
     "PUT",
     "/v1/jobs/{job_id}/waits",
-    "Tell what a running job waits for; refused if that would be for ever",
+    "Report what a running job waits for; refused if the wait would deadlock",
     need=REPORT,
     problems=("stale_attempt", "lock_circle", "too_many_waiting"),
 )
@@ -50,16 +52,16 @@ async def tell_wait(call: Call[WaitsRequest, Query]) -> None:
     is_running = services.registry.runs(worker_id, waiter, attempt)
     require_accepted(services, waiter, [] if is_running else [waiter])
     if body.lock is not None:
-        _tell(services, waiter, own(body.lock), body)
+        _record_wait(services, waiter, own(body.lock), body)
     if body.job_id is not None:
         job_id = parse_job_id(body.job_id)
         await require_seen(services, job_id)
-        _tell(services, waiter, job_id, body)
+        _record_wait(services, waiter, job_id, body)
     if body.workflow_id is not None:
-        _tell(services, waiter, find_workflow(services, body.workflow_id).id, body)
+        _record_wait(services, waiter, find_workflow(services, body.workflow_id).id, body)
 
 
-def _tell(services: Services, waiter: int, awaited: Awaited, body: WaitsRequest) -> None:
+def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsRequest) -> None:
     live, state = services.live, services.raft.state
     live.set_awaited(
         waiter, awaited, body.lock_owners, is_over=body.is_over, keeps_slot=body.keeps_slot

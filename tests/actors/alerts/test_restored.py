@@ -42,7 +42,7 @@ async def test_a_copy_beside_the_living_cluster_ends_none_of_its_alerts(
             (warning,) = [
                 text
                 for text in (await copy.transport.json("GET", "/v1/cluster"))["warnings"]
-                if "nobody is told of alerts" in text
+                if "alert notifications are paused" in text
             ]
             assert f"`{told['speak']}`" in warning
             assert pager.tried.empty()

@@ -85,7 +85,7 @@ async def test_a_running_job_outlives_the_key_of_its_worker(
     api.node.clock.advance(60_000)
     await worker.say("heartbeat")
     kind, why = await worker.hear("drain")  # it gets no others
-    assert kind and why.startswith("its key has expired: start it again with one that is good")
+    assert kind and why.startswith("its key has expired: restart the worker with a valid key")
     assert "worker w1 finishes its jobs and leaves: its key has expired" in caplog.text
     await worker.say("done", 1, [[int(job), 1]], 0)
     assert await worker.hear("ack") == ["ack", 1, []]

@@ -74,8 +74,8 @@ async def test_a_silence_between_requests_is_no_half_request(
         assert (await client.answer())[0] in (200, 201)
         (there,) = served.server.connections
         for _ in range(3):
-            there._look()
-        assert there._patience is None
+            there._check_stalled()
+        assert there._stall_timer is None
 
 
 async def test_half_a_request_behind_a_wait_does_not_end_it(served: Served) -> None:
@@ -87,13 +87,13 @@ async def test_half_a_request_behind_a_wait_does_not_end_it(served: Served) -> N
     await until(lambda: served.node.waiters._waiting)
     (there,) = served.server.connections
     for _ in range(3):
-        there._look()
+        there._check_stalled()
     other = await served.connect()
     other.send(post(b"", path="/v1/jobs/1/cancel"))
     assert (await other.answer())[0] == 200
     assert (await client.answer())[0] == 200
     for _ in range(2):
-        there._look()
+        there._check_stalled()
     await client.ended()
 
 
@@ -106,7 +106,7 @@ async def test_who_goes_on_in_time_is_answered(served: Served) -> None:
     for byte in request[40:]:
         slow.send(bytes((byte,)))
         await until(lambda: there._was_heard)
-        there._look()
+        there._check_stalled()
     assert (await slow.answer())[0] == 201
 
 
@@ -157,11 +157,11 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         assert isinstance(there, connection.Connection)
         await worker.send_bytes(msgspec.msgpack.encode(["credit", 1]))
         for _ in range(3):
-            there._look()
-        assert there._patience is None
+            there._check_stalled()
+        assert there._stall_timer is None
         await worker.ping()
         await worker.send_bytes(msgspec.msgpack.encode(["no such frame"]))
-        assert there._patience is None
+        assert there._stall_timer is None
         assert (await worker.receive()).type is not aiohttp.WSMsgType.CLOSED
 
 

@@ -91,7 +91,7 @@ async def test_a_clone_of_what_is_not_here_yet_is_put_off(heir: tuple[Api, Api])
     _, new = heir
     answer = await new("POST", "/v1/jobs/2/clone")
     assert (answer.status, answer.code) == (503, "history_unavailable")
-    assert "nothing was done" in answer.json["detail"]
+    assert "nothing was changed" in answer.json["detail"]
     assert (await new("POST", "/v1/jobs/77/clone")).status == 404
 
 

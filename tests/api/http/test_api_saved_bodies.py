@@ -55,7 +55,7 @@ async def test_a_mistake_in_the_first_line_makes_no_other_document(api, node, me
     commas = OVER_LINES.strip("[] \n").encode()
     answer = await api("POST", "/v1/jobs/batch", commas, type=media)
     assert (answer.status, answer.code) == (400, "invalid_json")
-    assert "write one job a line" in answer.json["detail"]
+    assert "write one job per line" in answer.json["detail"]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ async def test_another_document_is_no_file_of_lines(api, node, text):
     """Of which a line may be a whole job by chance: it would be the only one that is stored."""
     answer = await api("POST", "/v1/jobs/batch", text.encode(), type=NDJSON)
     assert (answer.status, answer.code) == (400, "invalid_json")
-    assert "write one job a line" in answer.json["detail"]
+    assert "write one job per line" in answer.json["detail"]
     assert node.raft.applied_index == 0
 
 
@@ -161,7 +161,7 @@ async def test_another_format_is_shown_to_its_sender(api, path, text):
     """Python's requests make a form of `data=`."""
     answer = await api("POST", path, text.encode(), type=CURL)
     assert (answer.status, answer.code) == (400, "invalid_json")
-    assert f"this is no JSON, it begins with {text[:24]!r}: send JSON" in answer.json["detail"]
+    assert f"this is not JSON, it begins with {text[:24]!r}: send JSON" in answer.json["detail"]
 
 
 async def test_a_body_of_blanks_is_called_empty(api):

@@ -14,7 +14,7 @@ async def test_what_only_answers_have_is_named_at_once(api, method, encoding):
     refused = await api(method, "/v1/schedules/x", json.dumps(read).encode(encoding))
     assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, "/schedule_id")
     start, _, names = refused.json["detail"].partition(": ")
-    assert start == "leave out what only answers have"
+    assert start == "leave out these read-only fields"
     left = {name: value for name, value in read.items() if name not in names.split(", ")}
     answer = await api(method, "/v1/schedules/x", left)
     assert (answer.status, answer.json["outcome"]) == (200, "changed")
@@ -26,12 +26,12 @@ async def test_names_and_counts_are_read_only(api, path):
     await api("POST", "/v1/jobs", {"name": "t"})
     read = (await api("GET", f"/v1/{path}")).json
     answer = await api("PATCH", f"/v1/{path}", read)
-    assert answer.json["detail"].startswith("leave out what only answers have: ")
+    assert answer.json["detail"].startswith("leave out these read-only fields: ")
 
 
 async def test_a_misspelt_field_is_still_named(api):
     answer = await api("PATCH", "/v1/queues/default", {"name": "x", "concurency": 3})
-    assert "leave out what only answers have: name" in answer.json["detail"]
+    assert "leave out these read-only fields: name" in answer.json["detail"]
     answer = await api("PATCH", "/v1/queues/default", {"concurency": 3})
     assert "did you mean concurrency?" in answer.json["detail"]
 
@@ -40,7 +40,7 @@ async def test_a_misspelt_field_is_still_named(api):
 async def test_slashes_too_many_are_named(api, path):
     answer = await api("POST", path, {"name": "t"})
     assert (answer.status, answer.code) == (404, "not_found")
-    assert "leave out slashes at its end, and doubled ones" in answer.json["detail"]
+    assert "leave out slashes at its end, and doubled slashes" in answer.json["detail"]
 
 
 async def test_a_text_in_place_of_an_object_is_told_its_fields(api):

@@ -79,11 +79,11 @@ async def test_who_reads_nothing_is_not_waited_for_without_end(
     (there,) = served.server.connections
     assert isinstance(there, connection.Connection) and there.transport is not None
     there.transport.write(b"x" * (32 << 20))  # more than any socket takes
-    assert there._unread_look is not None
-    there._look_at_unread()
+    assert there._unread_timer is not None
+    there._check_unread()
     there._unread_bytes += 1  # some was read
-    there._look_at_unread()
+    there._check_unread()
     assert there.transport is not None and not there.transport.is_closing()
-    there._look_at_unread()
+    there._check_unread()
     await until(lambda: there.transport is None)
     writer.close()

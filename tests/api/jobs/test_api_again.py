@@ -55,7 +55,7 @@ async def test_encrypted_steps_are_found_by_their_names(api: Api) -> None:
 
     refused = await api("POST", again, {"from_step": "paln"})
     assert (refused.status, refused.pointer) == (422, "/from_step")
-    assert "there are: plan, mail / ann@example.org, book" in refused.json["detail"]
+    assert "its steps are: plan, mail / ann@example.org, book" in refused.json["detail"]
     assert await names(api, job_id, from_step="book") == [("book", {"type": "E", "message": "no"})]
     assert (await api("POST", again, {"from_step": ["mail", "ann@example.org"]})).status == 200
     assert await names(api, job_id) == [("plan", 7)]

@@ -121,7 +121,7 @@ async def test_fields_are_merged_into_objects_only(api):
     body = {"all": True, "payload_merge": {"channel": "sms"}}
     answer = await api("POST", "/v1/dlq/replay", body)
     assert (answer.status, answer.pointer) == (422, "/payload_merge")
-    assert "is no object" in str(answer.json)
+    assert "is not a JSON object" in str(answer.json)
     found = (await api.get("/v1/dlq"))["items"]
     assert [job["payload"] for job in found] == [None, 8, {"order": 7}]
     body = {"ids": [found[0]["id"], found[2]["id"]], "payload_merge": {"channel": "sms"}}

@@ -74,7 +74,7 @@ def test_on_the_first_day_it_tells_when_what_waits_is_done() -> None:
     ("query", "told"),
     [
         ("pool=gpu", "a pool is given as gpu=3"),
-        ("without=mail", "what to leave out is one of queue, task, schedule"),
+        ("without=mail", "`without` must start with one of queue, task, schedule"),
         ("hours=1000", "<= 72"),
     ],
 )

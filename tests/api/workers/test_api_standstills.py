@@ -75,7 +75,7 @@ async def test_the_job_that_tries_whether_something_is_back(api: Api) -> None:
     api.node.raft.state.tables.breakers.try_with(Subject("breaker", "t"), int(other))
     child = await api.submit()
     assert (await wait(api, one, job_id=child)).status == 204  # it began before, and tries nothing
-    assert "needs t to be back, which one job tries" in await refusal(api, other, job_id=child)
+    assert "needs the circuit breaker of t to close" in await refusal(api, other, job_id=child)
 
 
 async def flow(api: Api, *steps: dict[str, Any]) -> str:

@@ -82,7 +82,9 @@ async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
         told = [event.event for event in await client.jobs.timeline(job)]
         assert told == ["created", "waited", "started", "failed", "dead_letter"]
 
-        with pytest.raises(QuorateError, match="named 'male'; there are: plan, paid, mail / ann@"):
+        with pytest.raises(
+            QuorateError, match="named 'male'; its steps are: plan, paid, mail / ann@"
+        ):
             await client.jobs.retry(job, from_step="male")
         await client.jobs.retry(job)
         assert (await client.jobs.get(job, wait=30)).status == "failed"

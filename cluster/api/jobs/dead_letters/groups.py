@@ -1,7 +1,7 @@
-"""Dead letters by what went wrong: a thousand failures mostly have three causes.
+"""Groups dead letters by cause, and filters them for listing, replaying and purging.
 
-Those of one task with the same type of error and the same message are one group; numbers and ids in
-a message do not count. Also the filter that lists, replays and purges dead letters of such a group.
+Dead letters form one group if they have the same task, error type and message. Numbers and ids in
+the message are ignored.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from quorate.wire.dead_letters import DeadFilterRequest
 MESSAGE_CHARACTERS_MAX = 300
 QUEUES_MAX = 10
 SCANS_MAX = 32
-# Each scan sees the same messages in the same order: were fewer kept than there are, none would be
-# found again. A queue keeps 100,000 dead letters, unless it is told otherwise.
+# The size of the cache of group ids. Every scan reads the same messages in the same order, so a
+# smaller LRU cache would never hit. A queue keeps 100,000 dead letters by default.
 GROUPED_MAX = 1 << 17
 OLD_MS = 1_000
-IDLE_FACTOR = 20  # so at most a twentieth of the time goes into looking
+IDLE_FACTOR = 20  # limits scanning to a twentieth of the time
 
-# What differs from job to job: ids of all kinds, then numbers that are left.
+# Matches the parts of a message that vary between jobs: ids first, then other numbers.
 _VARIES = re.compile(
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
     r"|\b0x[0-9a-f]+\b"
@@ -55,7 +55,7 @@ Wants = Callable[[Failure], bool]
 
 
 class Group(Struct):
-    """Failures with one cause."""
+    """A group of dead letters with the same cause."""
 
     id: str
     name: str
@@ -79,19 +79,19 @@ class Group(Struct):
 
 
 def cleaned(message: str) -> str:
-    """The message without what differs from job to job."""
+    """Truncates an error message and replaces its ids and numbers with `#`."""
     return _VARIES.sub("#", message[:MESSAGE_CHARACTERS_MAX]).strip()
 
 
 @lru_cache(maxsize=GROUPED_MAX)
 def group_id(name: str, error_type: str, message: str, tenant: str = "") -> str:
-    """The same on every node."""
+    """Returns the id of a failure group. The id is a hash, so it is the same on every node."""
     text = "\0".join((name, error_type, cleaned(message), *filter(None, (tenant,))))
     return intern(blake2b(text.encode("utf-8", "replace"), digest_size=8).hexdigest())
 
 
 def _group_of(failure: Failure, tenants: Collection[str]) -> tuple[str, str]:
-    """The id of its group, and whose it is: what two tenants call by one name are two things."""
+    """Returns the group id and the tenant of a failure. Tenants never share a group."""
     tenant, dot, _ = failure.spec.queue.partition(".")
     tenant = tenant if dot and tenant in tenants else ""
     named = failure.spec.name, failure.error_type, failure.error_message
@@ -107,14 +107,15 @@ def filter_of(query: FailuresQuery) -> DeadFilterRequest:
 
 
 def _kind_of(wanted: DeadFilterRequest) -> JobFilter:
-    """Raises ProblemError for a queue that is not for who asks."""
+    """Builds the filter on queue, task, tag and notes. Raises ProblemError if the caller may not
+    see the queue."""
     noted = search_of(wanted.metadata, wanted.description)
     kind = "", own(wanted.queue or ""), wanted.name or "", wanted.tag or ""
     return only_own(JobFilter(*kind, notes=noted))
 
 
 def _wants(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wants:
-    """Whether a failure of this kind fits the rest that is named."""
+    """Returns a predicate for the rest of the filter: failure time, group and error text."""
     group, text = wanted.group, (wanted.error or "").casefold()
     until_ms = None if wanted.before is None else round(wanted.before.timestamp() * 1000)
 
@@ -134,8 +135,8 @@ async def fitting(
     before_id: int = 0,
     slices: Slices | None = None,
 ) -> AsyncIterator[Failure]:
-    """Dead letters below `before_id` (0: from the newest), newest first. Raises ProblemError for a
-    queue that is not for who asks."""
+    """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
+    ProblemError if the caller may not see the queue."""
     slices = slices or Slices(services.clock)
     fits = _wants(wanted, access_views.tenants(services.raft.state))
     is_blind = not sees_errors()
@@ -144,7 +145,7 @@ async def fitting(
             if services.data_keys.is_on:
                 message = plain_text(services, failure.error_message)
                 failure = replace(failure, error_message=message)  # noqa: PLW2901
-            if is_blind:  # before it is looked at: a filter would tell, too, what it says
+            if is_blind:  # Redact before filtering, or a filter could reveal the message.
                 failure = replace(failure, error_message="")  # noqa: PLW2901
             if fits(failure):
                 yield failure
@@ -152,16 +153,16 @@ async def fitting(
 
 
 class Scan(NamedTuple):
-    """What looking through all dead letters found."""
+    """The cached result of one scan over all dead letters."""
 
-    mark: tuple[int, ...]  # of the dead letters that were there
-    until_ms: int  # good enough until then, for who takes an old answer
+    mark: tuple[int, ...]  # identifies the set of dead letters that was scanned
+    until_ms: int  # stale reads may use the result until this time
     found: Any
 
 
 class Scans:
-    """There may be a million dead letters and a page in every browser: who asks for the same gets
-    the same, and one looks at a time."""
+    """Caches scans of the dead letters and runs one scan at a time. There may be a million dead
+    letters, and every open dashboard asks for the same scan."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[Hashable, Scan] = OrderedDict()
@@ -171,13 +172,13 @@ class Scans:
         self,
         services: Services,
         asked: Hashable,
-        look: Callable[[Slices], Awaitable[T]],
+        scan: Callable[[Slices], Awaitable[T]],
         *,
         may_be_old: bool,
     ) -> T:
-        """What `look` finds for what is `asked`, or found before."""
+        """Returns the cached result for the query `asked`, or runs `scan` and caches its result."""
         clock = services.clock
-        asked = WHO.get().queues, sees_errors(), asked  # nobody is told what others may see
+        asked = WHO.get().queues, sees_errors(), asked  # cached per set of permissions
         async with self._lock:
             mark = views.dead_mark(services.raft.state)
             known = self._known.get(asked)
@@ -186,7 +187,7 @@ class Scans:
             ):
                 return known.found  # type: ignore[no-any-return]
             slices = Slices(clock)
-            found = await look(slices)
+            found = await scan(slices)
             until_ms = clock.monotonic_ms() + max(OLD_MS, IDLE_FACTOR * slices.worked_ms)
             self._known[asked] = Scan(mark, until_ms, found)
             self._known.move_to_end(asked)
@@ -196,7 +197,7 @@ class Scans:
 
 
 async def groups_of(services: Services, wanted: DeadFilterRequest, slices: Slices) -> list[Group]:
-    """The largest first."""
+    """Returns the groups of the matching dead letters, largest first."""
     groups: dict[str, Group] = {}
     tenants = access_views.tenants(services.raft.state)
     async for failure in fitting(services, wanted, slices=slices):

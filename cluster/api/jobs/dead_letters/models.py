@@ -1,4 +1,4 @@
-"""What requests say about jobs that failed for good."""
+"""The query parameters of the dead-letter routes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorate.wire.dead_letters import ErrorText, GroupId
 
 
 class FailuresQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """Jobs that fit all of these. `error` and `group` fit only those that failed for good."""
+    """A job must match all given filters. `error` and `group` match only dead letters."""
 
     queue: str = ""
     name: str = ""
@@ -21,7 +21,7 @@ class FailuresQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 
 class DeadLettersQuery(FailuresQuery, forbid_unknown_fields=True, frozen=True):
-    """`cursor` is the `next_cursor` of the page before."""
+    """Filters and pages dead letters. `cursor` is the `next_cursor` of the previous page."""
 
     limit: Limit = 50
     cursor: Cursor = ""

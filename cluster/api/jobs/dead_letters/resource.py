@@ -1,4 +1,4 @@
-"""/v1/dlq: jobs that failed for good and wait for a person."""
+"""/v1/dlq: the routes that list, group, replay and purge dead letters."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ routes = Routes("dead letters")
 
 
 class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
-    """The largest `limit` groups; there is no next page."""
+    """Selects the `limit` largest groups. There is no next page."""
 
 
 @routes.add("GET", "/v1/dlq", "List dead letters, newest first", need=READ_QUEUE)
@@ -82,7 +82,7 @@ async def _fitting(
     return found
 
 
-@routes.add("GET", "/v1/dlq/groups", "Group dead letters by what went wrong", need=READ_QUEUE)
+@routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)
 async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
     query, services = call.query, call.services
     require_asked(own(query.queue))
@@ -125,7 +125,7 @@ async def _chosen(services: Services, request: ReplayRequest | PurgeRequest) -> 
     return Selection(chosen, [str(i) for i in chosen])
 
 
-async def _dealt(
+async def _bulk_answer(
     services: Services, chosen: Selection, codes: list[int], status: str, undo: Opened
 ) -> DeadAnswer:
     items = await items_of(services, chosen, codes, status)
@@ -157,13 +157,13 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
             codes = await propose_in_parts(
                 services, lambda part: replace(command, job_ids=part), valid
             )
-    return await _dealt(services, chosen, codes, "pending", undo)
+    return await _bulk_answer(services, chosen, codes, "pending", undo)
 
 
 @routes.add(
     "POST",
     "/v1/dlq/purge",
-    "Forget dead letters; their history stays",
+    "Purge dead letters; they stay in the job history",
     need=OPERATE_QUEUE,
     once=True,
     patience_s=MANY_PATIENCE_S,
@@ -174,4 +174,4 @@ async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
     valid = chosen.valid()
     undo = await open_undo(services, "purge dead letters", len(valid), call.body.undo)
     codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), valid)
-    return await _dealt(services, chosen, codes, "failed", undo)
+    return await _bulk_answer(services, chosen, codes, "failed", undo)

@@ -1,4 +1,4 @@
-"""Like jobs of a batch: mostly these are all, and differ in their payloads alone."""
+"""Optimises homogeneous batches, the common case in which jobs differ only in their payloads."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ from quorate.wire.parsing.payload import ABSENT, given
 Requests = Sequence[JobRequest | ProblemError]
 MakeGroup = Callable[[JobRequest, int, Settings], JobGroup]
 
-SEPARATOR = b"\n"  # in few payloads, as most are written without blanks
+SEPARATOR = b"\n"  # rare in payloads, because most are compact JSON
 
 
 class Grouped:
-    """A batch, cut into groups of like jobs; `accepted` are the positions of the good ones. `keys`
-    are by position. If there are no errors, `heads` has the first request of each group."""
+    """A batch split into groups of jobs with equal options. `accepted` lists the positions of the
+    valid jobs. `keys` and `errors` are indexed by position. If there are no errors, `heads` has the
+    first request of each group."""
 
     __slots__ = ("accepted", "errors", "groups", "heads", "keys")
 
@@ -41,8 +42,8 @@ class Grouped:
 
 
 def known_from_last(make: MakeGroup) -> MakeGroup:
-    """Jobs that are submitted one by one are mostly like the one before, and then all that `make`
-    would look at is known. Not so with a moment, which passes."""
+    """Decorates `make` to reuse its last `JobSpec` when the next request has the same options.
+    Requests with time-dependent options are not cached."""
     asked: tuple[object, ...] = ()
     spec: JobSpec | None = None
 
@@ -61,11 +62,12 @@ def known_from_last(make: MakeGroup) -> MakeGroup:
 
 
 class SentAlike:
-    """A batch of which the client has sent what its jobs have in common, and the payload of each:
-    `{"like": {"name": "mail"}, "payloads": [1, 2]}`. Reading it costs a third.
+    """A batch in compact form, with the shared options sent once: `{"like": {"name": "mail"},
+    "payloads": [1, 2]}`. It is parsed in a third of the time.
 
-    No program but the client of this package writes that, once an answer has told it that all nodes
-    can read it. What is wrong with a job is told of the whole: the client then sends each."""
+    Only the SDK sends this form, after a response has told it that all nodes support it. One
+    invalid job rejects the whole batch, and the SDK then resends the jobs in the ordinary form.
+    """
 
     __slots__ = ("_payloads", "head")
 
@@ -77,7 +79,7 @@ class SentAlike:
         return len(self._payloads)
 
     def texts(self, bytes_max: int) -> list[bytes] | None:
-        """The payloads; None if one is longer than that."""
+        """Returns the payloads, or None if there are none or one exceeds `bytes_max`."""
         texts = [*map(bytes, self._payloads)]
         if not texts or max(map(len, texts)) > bytes_max:
             return None
@@ -90,8 +92,8 @@ class SentAlike:
 def take_alike(
     grouped: Grouped, requests: Requests | SentAlike, bytes_max: int
 ) -> Steps[tuple[JobRequest, list[bytes]] | None]:
-    """What these jobs have in common, and their payloads; `grouped` gets what stands beside them.
-    None if any job needs a closer look."""
+    """Returns the shared request and the payloads of a homogeneous batch, and stores the jobs' keys
+    and notes in `grouped`. Returns None if any job must be checked individually."""
     if isinstance(requests, SentAlike):
         heads, texts = [requests.head], requests.texts(bytes_max)
         if texts is None or not are_plain(heads) or heads[0].unique_key is not None:
@@ -108,8 +110,8 @@ def take_alike(
 
 
 def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
-    """The payloads of like jobs, which have none then. None, with nothing changed, if any job needs
-    a closer look. A few steps for all of them together cost a third of a look at each."""
+    """Removes and returns the payloads of a homogeneous batch. Returns None and changes nothing if
+    any job must be checked individually, which takes three times as long."""
     if not are_plain(requests):
         return None
     jobs = cast(list[Any], requests)
@@ -118,7 +120,7 @@ def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
         return None
     payloads = [job.payload for job in jobs]
     try:
-        texts = SEPARATOR.join(payloads).split(SEPARATOR)  # half as long as `bytes` of each
+        texts = SEPARATOR.join(payloads).split(SEPARATOR)  # twice as fast as `bytes` on each
     except TypeError:
         return None  # some have no payload
     if len(texts) != len(jobs) or ABSENT in texts or max(map(len, texts)) > bytes_max:

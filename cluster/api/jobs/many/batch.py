@@ -1,6 +1,6 @@
-"""POST /v1/jobs/batch: the way jobs come in when there are many. The hot path of the edge.
+"""POST /v1/jobs/batch: submits many jobs in one request. This is the API's hot path.
 
-Good jobs are accepted even if others of the same request are bad.
+Valid jobs are accepted even if other jobs in the request are invalid.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from cluster.api.jobs.keys import Said
 from cluster.api.jobs.links import UnknownJobs
 from cluster.api.jobs.many.alike import Grouped
 from cluster.api.jobs.many.batch_body import check_count, decode_batch
-from cluster.api.jobs.many.whole import submit_whole
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
     PREFER,
     WholeKey,
+    answered_before,
     ids_of,
+    propose,
     recall,
     request_key,
     submit_admitted,
@@ -40,7 +41,7 @@ from cluster.api.jobs.submission import (
 from cluster.api.routing import BODY_BYTES_MAX, Also, Call, Query, Routes, respond
 from cluster.machine import views
 from cluster.machine.base.steps import Steps
-from cluster.machine.commands import JobGroup
+from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.levels import BILLS
 from cluster.machine.results import Submitted
@@ -73,9 +74,13 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
     answer=BatchAnswer,
     status=201,
     also=(
-        Also(201, BatchMinimal, "With `Prefer: return=minimal`: first and last id"),
-        Also(207, BatchAnswer, "Some were refused: `errors` says which"),
-        Also(207, BatchMinimal, "The same with `Prefer: return=minimal`"),
+        Also(201, BatchMinimal, "With `Prefer: return=minimal`: only the first and last id"),
+        Also(207, BatchAnswer, "Some jobs were refused; `errors` lists them"),
+        Also(
+            207,
+            BatchMinimal,
+            "Some jobs were refused, and the request had `Prefer: return=minimal`",
+        ),
     ),
     media=("application/json", "application/x-ndjson", "application/msgpack"),
     headers=(IDEMPOTENCY_KEY, KEY_TTL, KEY_NUMBER, PREFER),
@@ -109,7 +114,7 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
         except ProblemError as problem:
             if problem.code != "queue_full":
                 raise
-            # Others have filled a queue meanwhile, which is no matter of the jobs for the rest.
+            # A queue filled up meanwhile. Reject its jobs and try again with the others.
             full += await slices.run(_refuse_overflow(services, grouped))
         else:
             warnings = _unmet(services, result, keys)
@@ -129,9 +134,12 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
 
 
 def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
-    """Headers and body of the answer when every job was accepted, by a cluster at this level."""
-    is_told = result.count > 1 and level >= BILLS  # who submits one job has no use for it
-    headers = {TAKES_HEADER: TAKES_ALIKE} if is_told else {}
+    """Returns the headers and body of the response for a fully accepted batch. `level` is the
+    cluster's feature level."""
+    offers_compact = (
+        result.count > 1 and level >= BILLS
+    )  # The compact form does not help single jobs.
+    headers = {TAKES_HEADER: TAKES_ALIKE} if offers_compact else {}
     if result.replayed:
         headers.update(REPLAYED)
     if not minimal:
@@ -142,7 +150,7 @@ def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, st
 
 @contextmanager
 def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
-    """Jobs that wait for unknown ones have all of the batch refused. It is told which they are."""
+    """Makes an `UnknownJobs` error, which rejects the whole batch, point at the faulty jobs."""
     try:
         yield
     except UnknownJobs as unknown:
@@ -150,8 +158,8 @@ def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
 
 
 def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[ProblemError]]:
-    """Jobs for a queue without room for all of the batch's are refused, others not. Returns the
-    refusals."""
+    """Rejects all of the batch's jobs for each queue that cannot take them all. Updates `grouped`
+    and returns one error per rejected job."""
     full = yield from refusals(services, wanted_by(grouped.groups))
     if not full:
         return []
@@ -173,14 +181,13 @@ def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[Problem
 
 
 def _job_bytes_max(services: Services) -> int:
-    """As much as when it is sent by itself."""
+    """Returns the size limit of one job in a batch, which equals that of a single submission."""
     return BODY_BYTES_MAX + services.settings.payload_max_bytes
 
 
 async def _as_first_time(call: Call[None, Query], result: Submitted) -> Grouped:
-    """Which jobs a repeated batch created at first, when some of them would be refused by now.
-
-    What depends on the clock was fine then, so it is judged by a clock that stands still."""
+    """Reconstructs which jobs a repeated batch created the first time, when some of them would be
+    rejected now. It validates them at time 0, because their timestamps were valid then."""
     slices, kind = Slices(call.services.clock), call.request.headers.get("Content-Type")
     items, _ = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(call.services)))
     grouped = await slices.run(group_jobs(items, 0, call.services.settings))
@@ -189,8 +196,8 @@ async def _as_first_time(call: Call[None, Query], result: Submitted) -> Grouped:
     last = result.first + result.count - 1
     raise ProblemError(
         "conflict",
-        f"this batch was accepted before, in part, as jobs {result.first} to {last}; "
-        "which of them is which cannot be told any more",
+        f"this batch was accepted before, in part, as jobs {result.first} to {last}; the "
+        "node can no longer match those ids to the items of the batch",
     )
 
 
@@ -223,7 +230,7 @@ def _answer(
 
 
 def _unmet(services: Services, result: Submitted, keys: Sequence[Said]) -> list[str]:
-    """Of each kind of needs the first job tells whether any worker can meet them."""
+    """Returns warnings about requirements that no worker meets, from one job per distinct set."""
     if KeySet not in map(type, keys):
         return []
     first: dict[KeySet, int] = {}
@@ -256,7 +263,8 @@ def _ids(accepted: Sequence[int], result: Submitted, count: int) -> list[str | N
 
 
 def _existing(accepted: Sequence[int], result: Submitted) -> list[int]:
-    """The places of jobs that this request did not create, or created for an earlier place."""
+    """Returns the positions of duplicates: jobs that existed before or occur earlier in the
+    batch."""
     if result.ids is None:
         return []
     created = set(range(result.first, result.first + result.count))
@@ -270,7 +278,7 @@ def _existing(accepted: Sequence[int], result: Submitted) -> list[int]:
 
 
 def _all_ids(result: Submitted) -> bytes:
-    """The answer when every job was accepted: digits need no encoder."""
+    """Builds the response body for a fully accepted batch. Ids need no JSON escaping."""
     if not result.count:
         return encode_json(BatchAnswer([], []))
     ids = '","'.join(_texts_of(result.first, result.first + result.count))
@@ -278,8 +286,8 @@ def _all_ids(result: Submitted) -> bytes:
 
 
 def _texts_of(first: int, end: int) -> Iterator[str]:
-    """These numbers, with what stands between them. Neighbours have all digits but the last three
-    in common, so that a thousand are put together in a few steps."""
+    """Yields the ids in [first, end) as runs joined by `","`. Up to a thousand consecutive ids
+    differ only in their last three digits, so each run takes a single join."""
     while first < end:
         thousands, at = divmod(first, 1_000)
         until = min(end, first - at + 1_000)
@@ -289,3 +297,34 @@ def _texts_of(first: int, end: int) -> Iterator[str]:
         else:
             yield '","'.join(map(str, range(first, until)))
         first = until
+
+
+async def submit_whole(
+    services: Services, key: WholeKey, grouped: Grouped, full: Sequence[ProblemError]
+) -> Submitted:
+    """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.
+    Updates `grouped` to show which. A repeated request gets the original outcome.
+
+    A relay resends the jobs of a rejected batch in a new batch. Rejection therefore uses up the
+    idempotency key, so that a delayed copy of the old request cannot submit the jobs twice. If the
+    only errors are for lack of room, the first one is raised and the key stays unused.
+    """
+    count = len(grouped.accepted) + len(grouped.errors)
+    if full and len(full) == len(grouped.errors):
+        answered = answered_before(services, key)
+        if answered is None:
+            raise full[0]
+        result = answered
+    elif grouped.errors:
+        result = await propose(services, SubmitJobs([], key.key, key.fingerprint, key.ttl_ms))
+    else:
+        keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
+        result = await submit_admitted(services, grouped.groups, key, keys)
+    if ids := ids_of(result):
+        grouped.errors, grouped.accepted = {}, range(len(ids))
+    else:
+        grouped.accepted = range(0)
+    assert len(ids) in (0, count) or not count, (
+        "a repeated batch has a different number of jobs than the original"
+    )
+    return result

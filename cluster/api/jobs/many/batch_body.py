@@ -1,7 +1,8 @@
-"""Bodies of POST /v1/jobs/batch to jobs: an array, an object with one, lines, or MessagePack.
+"""Decodes the body of POST /v1/jobs/batch: a JSON array, an object with `jobs`, JSON Lines or
+MessagePack.
 
-A body is decoded by a call in C, a long one by a few; only when that fails is it taken apart item
-by item, so that each bad job gets its own error and the good ones are accepted all the same.
+A body is decoded by one call in C, or a few if it is long. Only if that fails is it decoded item by
+item, so that each invalid job gets its own error and the valid jobs are still accepted.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ from quorate.wire.jobs import JobRequest
 from quorate.wire.many_jobs import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
 
 BATCH_JOBS_MAX = 10_000
-EXPLAINED_MAX = 100  # what was meant instead takes time to find; the others are only named
+EXPLAINED_MAX = 100  # Hints are slow to compute, so later errors get none.
 
 LONG_BYTES = 2 * PIECE_BYTES  # a shorter body is decoded at once
-TAIL_BYTES = 4 << 10  # in which a long list ends, with its blanks
-BEGINNING_BYTES = 4 << 10  # in which a job says its name
-BYTES_AT_ONCE, JOB_COSTS_BYTES = 64 << 10, 1 << 10  # of jobs that are looked at one by one
+TAIL_BYTES = 4 << 10  # how much of the body's end is searched for the closing bracket
+BEGINNING_BYTES = 4 << 10  # how much of a job is searched for its name
+BYTES_AT_ONCE, JOB_COSTS_BYTES = 64 << 10, 1 << 10  # work between yields
 
 PLAIN_FIELDS = frozenset(
     ("name", "payload", "queue", "priority", "max_retries", "timeout_seconds", "unique_key", "tags")
@@ -52,7 +53,7 @@ T = TypeVar("T")
 
 
 class _Line(Struct):
-    """What tells a job from a batch: whatever else there is costs nothing."""
+    """The fields that distinguish a job from a batch object. Other fields are skipped."""
 
     name: Raw | UnsetType = UNSET
     command: Raw | UnsetType = UNSET
@@ -73,8 +74,8 @@ class _PackedBatch(Struct):
 
 
 def _with_few_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Struct]:
-    """Reads as `kind` does, but takes these fields alone: filling in, comparing and freeing a job
-    costs time for each field, whether or not the job uses it."""
+    """Creates a variant of `kind` that accepts only the fields in `names`. It is faster, because
+    every field costs time to initialise, compare and free, even if it is unused."""
     fields = msgspec.structs.fields(kind)
     taken = [(each.name, each.type, each.default) for each in fields if each.name in names]
     others: dict[str, Any] = {each.name: each.default for each in fields if each.name not in names}
@@ -87,7 +88,7 @@ def _with_few_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Stru
 def _plain_first(
     plain: Callable[[bytes], Any], whole: Callable[[bytes], T]
 ) -> Callable[[bytes], T]:
-    """Most batches hold plain jobs only. What is wrong with another is said by `whole`."""
+    """Returns a decoder that tries the fast `plain` decoder first and falls back to `whole`."""
 
     def decode(raw: bytes) -> T:
         try:
@@ -125,10 +126,11 @@ _OBJECT_WITH_LIST = re.compile(rb'\s*+\{\s*+"jobs"\s*+:\s*+\[\s*+')
 def decode_batch(
     raw: bytes, content_type: str | None, job_bytes_max: int
 ) -> Steps[tuple[Read, str]]:
-    """The jobs, or the error in place of each bad one, and the pointer of their list. One of more
-    than `job_bytes_max` is not read, as that would take long.
+    """Decodes a batch. Returns the jobs, with an error in place of each invalid one, and the JSON
+    pointer of their list. A job larger than `job_bytes_max` is rejected without being decoded.
 
-    Raises ProblemError when the body as a whole cannot be read."""
+    Raises ProblemError if the body as a whole cannot be read.
+    """
     media = media_type(content_type)
     if not raw or raw.isspace():
         raise ProblemError("invalid_json", "the body is empty")
@@ -154,9 +156,9 @@ def decode_batch(
 
 
 def _sent_alike(raw: bytes) -> SentAlike:
-    told = "these jobs have to be sent apart"
+    message = "these jobs have to be sent apart"
     if len(raw) > ALIKE_BYTES_MAX:
-        raise ProblemError("validation", f"{told}: they have {len(raw)} bytes")
+        raise ProblemError("validation", f"{message}: they have {len(raw)} bytes")
     try:
         found = _decode_alike(raw)
         common = bytes(found.like)
@@ -164,12 +166,13 @@ def _sent_alike(raw: bytes) -> SentAlike:
             (head,) = _decode_list(b"[%b]" % common)
             return SentAlike(head, found.payloads)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ProblemError("validation", f"{told}: {error}") from None
-    raise ProblemError("validation", f"{told}: they have {len(common)} bytes in common")
+        raise ProblemError("validation", f"{message}: {error}") from None
+    raise ProblemError("validation", f"{message}: they have {len(common)} bytes in common")
 
 
 def _check_packed(raw: bytes) -> None:
-    """Raises ProblemError if there are too many; what else may be wrong is found later."""
+    """Raises ProblemError if a MessagePack batch has too many jobs. Other errors are found
+    later."""
     bare = raw[:1] >= b"\xdc" or b"\x90" <= raw[:1] <= b"\x9f"
     try:
         (_count_packed_list if bare else _count_packed_object)(raw)
@@ -201,7 +204,7 @@ def _document(raw: bytes, job_bytes_max: int) -> Steps[tuple[Items, str]]:
 
 
 def _place_of_list(raw: bytes, bare: bool) -> tuple[int, int] | None:
-    """From where to where its items stand; None if it does not look like one to its end."""
+    """Returns the start and end offsets of the list's items, or None if they cannot be found."""
     opening = (_LIST if bare else _OBJECT_WITH_LIST).match(raw)
     closing = raw[-TAIL_BYTES:].rstrip()
     if not bare and closing.endswith(b"}"):
@@ -213,8 +216,8 @@ def _place_of_list(raw: bytes, bare: bool) -> tuple[int, int] | None:
 
 
 def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
-    """Whether this is one job a line. Files of them are often sent without their type, and an array
-    is one however its lines are broken."""
+    """Returns whether the body is JSON Lines. The content decides too, because such files are often
+    sent without a content type. An array is never JSON Lines."""
     if raw.lstrip()[:1] == b"[":
         return False
     if media in NDJSON_TYPES:
@@ -223,17 +226,17 @@ def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
         return False
     first = raw.lstrip().partition(b"\n")[0]
     if len(first) > job_bytes_max:
-        return True  # a job that is too large, for a list of them begins otherwise
+        return True  # an oversized job, because a list of jobs would start differently
     try:
         line = _decode_line(first)
     except (msgspec.DecodeError, RecursionError):
-        # A mistake, or a job over several lines; what reads the lines tells which.
+        # This is a syntax error or a multi-line job. `_lines` reports which.
         return _JOB.match(raw.lstrip()[:BEGINNING_BYTES]) is not None
     return line.jobs is UNSET and not (line.name is UNSET and line.command is UNSET)
 
 
 def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
-    """Raises ProblemError for another document, of which a line may look like a job by chance."""
+    """Decodes JSON Lines. Raises ProblemError if the body is some other kind of document."""
     if raw.count(b"\n") > 2 * BATCH_JOBS_MAX:  # every other line may be empty
         raise _too_many("")
     items: Items = []
@@ -252,8 +255,8 @@ def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
     ):
         raise ProblemError(
             "invalid_json",
-            "these are no JSON lines, as a job does not end where its line does: write one job a "
-            "line, without commas between them, or an array",
+            "the body is not valid JSON lines, because a job does not end where its line "
+            "does: write one job per line, without commas between them, or send an array",
         )
     yield
     jobs = _Jobs("", job_bytes_max)
@@ -262,7 +265,7 @@ def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
 
 
 def _whole_lines(raw: bytes) -> Iterator[bytes]:
-    """The text in pieces that end where a line does."""
+    """Splits the body into chunks at line ends."""
     at = 0
     while at < len(raw):
         end = raw.find(b"\n", at + PIECE_BYTES) if len(raw) > LONG_BYTES else -1
@@ -272,7 +275,7 @@ def _whole_lines(raw: bytes) -> Iterator[bytes]:
 
 
 def check_count(count: int, pointer: str) -> None:
-    """Raises ProblemError."""
+    """Raises ProblemError if a batch has too many jobs."""
     if count > BATCH_JOBS_MAX:
         raise _too_many(pointer)
 
@@ -283,7 +286,7 @@ def _too_many(pointer: str) -> ProblemError:
 
 
 class _Jobs:
-    """Those read so far."""
+    """Collects the jobs and errors of a batch while it is being decoded."""
 
     def __init__(self, pointer: str, job_bytes_max: int) -> None:
         self.pointer = pointer
@@ -304,17 +307,20 @@ class _Jobs:
         self.items += found
 
     def read_each(self, raws: Sequence[Raw | bytes]) -> Steps[None]:
-        # Before saying what is wrong with each, which would hold the node up.
+        # Check the count first, because explaining each error is slow.
         check_count(len(self.items) + len(raws), self.pointer)
-        looked_at = 0
+        work_bytes = 0
         for raw in raws:
-            looked_at += len(bytes(raw)) + JOB_COSTS_BYTES
-            if looked_at > BYTES_AT_ONCE:
+            work_bytes += len(bytes(raw)) + JOB_COSTS_BYTES
+            if work_bytes > BYTES_AT_ONCE:
                 yield
-                looked_at = 0
+                work_bytes = 0
             if len(bytes(raw)) > self._job_bytes_max:
-                told = f"a job may have {self._job_bytes_max} bytes"
-                item: JobRequest | ProblemError = ProblemError("payload_too_large", told)
+                message = (
+                    f"a job may have {self._job_bytes_max} bytes at most; store large data "
+                    "elsewhere"
+                )
+                item: JobRequest | ProblemError = ProblemError("payload_too_large", message)
             else:
                 item = _one(raw, JobRequest if self._wrong < EXPLAINED_MAX else None)
             self._wrong += isinstance(item, ProblemError)

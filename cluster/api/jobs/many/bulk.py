@@ -1,7 +1,8 @@
-"""POST /v1/jobs/cancel, retry, status: one answer per job, by ids or by filter.
+"""POST /v1/jobs/cancel, /retry and /status: act on jobs selected by ids or by a filter, and return
+one result per job.
 
-A filter works on a bounded number of jobs a request and says when it fits more, so that no request
-holds the node for long.
+A request with a filter handles a limited number of jobs and reports whether more match, so that it
+does not block the node for long.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from quorate.wire.many_jobs import (
     StatusRequest,
 )
 
-LOOKED_UP = 250  # jobs of a filter at a time: each may be in three places
+LOOKED_UP = 250  # jobs per lookup for a filter; each lookup reads three sources
 
 routes = Routes("jobs")
 
@@ -72,9 +73,9 @@ def failed_item(shown: str, problem: ProblemError) -> ItemResult:
 async def items_of(
     services: Services, chosen: Selection, codes: list[int], status: str
 ) -> list[ItemResult]:
-    """One item per job; `codes` are of those that had a valid id, in order."""
+    """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
     answers, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
-    if len(codes) == len(chosen.ids) and not any(codes):  # as mostly
+    if len(codes) == len(chosen.ids) and not any(codes):  # the usual case: all succeeded
         for start in range(0, len(codes), PART_JOBS):
             shown = chosen.shown[start : start + PART_JOBS]
             items += map(ItemResult, shown, repeat(True), repeat(status))
@@ -83,7 +84,7 @@ async def items_of(
     for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
         await slices.step()
         code = Rejected.UNKNOWN_JOB if job_id is None else next(answers)
-        if code == Rejected.UNKNOWN_JOB:  # in the same words, also if it is there for others
+        if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
             items.append(failed_item(text, unknown_job(text)))
         elif code:
             items.append(failed_item(text, refusal(Rejected(code))))
@@ -92,8 +93,9 @@ async def items_of(
     return items
 
 
-async def _would_be(services: Services, chosen: Selection, retry: RetryJobs | None) -> BulkAnswer:
-    """The dead letters that `retry` would bring back. Without it, the jobs that are not over."""
+async def _dry_run(services: Services, chosen: Selection, retry: RetryJobs | None) -> BulkAnswer:
+    """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
+    the unfinished jobs."""
     state, is_dead = services.raft.state, retry is not None
     items, slices = list[ItemResult](), Slices(services.clock)
     for job_id in chosen.valid():
@@ -107,7 +109,8 @@ async def _would_be(services: Services, chosen: Selection, retry: RetryJobs | No
 
 
 async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list[int]) -> list[int]:
-    """One code a job. Some may begin while others are cancelled."""
+    """Cancels jobs over several log entries and returns one result code per job. Pending jobs may
+    start between the entries."""
     if services.raft.feature_level < RELAYS:
         command = replace(command, only_pending=False)
     return await propose_in_parts(services, lambda part: replace(command, job_ids=part), job_ids)
@@ -125,7 +128,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
     chosen = await select(services, call.body, live_by_filter)
     if call.body.dry_run:
-        return await _would_be(services, chosen, None)
+        return await _dry_run(services, chosen, None)
     valid = chosen.valid()
     undo = await open_undo(services, "cancel jobs", len(valid), call.body.undo)
     is_pending = call.body.filter is not None and call.body.filter.status == "pending"
@@ -149,7 +152,7 @@ async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     command = retry_command(services, [], JobChangesRequest())
     command = with_failed_steps(services, command, call.body.failed_steps)
     if call.body.dry_run:
-        return await _would_be(services, chosen, command)
+        return await _dry_run(services, chosen, command)
     valid = chosen.valid()
     async with room_for_jobs(services, len(valid)):
         undo = await open_undo(services, "retry jobs", len(valid), call.body.undo)
@@ -177,10 +180,10 @@ async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
 
 
 async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> list[ItemResult]:
-    """One item per job; what this node's history lacks is asked of the others."""
+    """Returns one status per job, and asks other nodes for jobs missing from the local history."""
     services = call.services
     items, slices = list[ItemResult](), Slices(services.clock)
-    missing: dict[str, list[int]] = {}  # where in the answer
+    missing: dict[str, list[int]] = {}  # positions in the response, by job id
     for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
         await slices.step()
         if job_id is None:

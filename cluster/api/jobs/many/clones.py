@@ -1,7 +1,7 @@
-"""POST /v1/jobs/clone: the way back for jobs that were cancelled by mistake, or have to run again.
+"""POST /v1/jobs/clone: submits copies of many jobs, for example after a mistaken cancellation.
 
-A clone leaves its original as it is, so a filter goes on fitting it: who repeats the request says
-with the cursor how far he has come.
+Cloning leaves the original unchanged, so it still matches the filter. The client therefore passes a
+cursor to continue with the next jobs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cluster.machine.views import JobFilter, JobView
 from quorate.wire.jobs import JobChangesRequest
 from quorate.wire.many_jobs import ClonedJob, ClonesAnswer, ClonesRequest
 
-AT_ONCE = 500  # looked at for one answer
+AT_ONCE = 500  # jobs examined per request
 
 routes = Routes("jobs")
 
@@ -29,18 +29,18 @@ routes = Routes("jobs")
 @routes.add(
     "POST",
     "/v1/jobs/clone",
-    "Submit new jobs like all that fit a filter",
+    "Submit a copy of each job that matches a filter",
     need=SUBMIT_JOBS,
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch"),
 )
 async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
-    """Newest first. All of one answer are submitted, or none. Who was planned for a time that is
-    still ahead runs at that time."""
+    """Jobs are cloned newest first. Each request submits all of its clones or none. If an original
+    was scheduled for a time that is still in the future, its clone runs at that time."""
     services, asked = call.services, call.body
-    key, said = request_key(call.request, call.raw, services), asked.filter
-    noted = search_of(said.metadata, said.description)
-    kind = said.status or "", own(said.queue or ""), said.name or "", said.tag or ""
+    key, selector = request_key(call.request, call.raw, services), asked.filter
+    noted = search_of(selector.metadata, selector.description)
+    kind = selector.status or "", own(selector.queue or ""), selector.name or "", selector.tag or ""
     wanted = JobFilter(*kind, notes=noted)
     found, before_id = await page(services, wanted, decode_cursor(asked.cursor), AT_ONCE)
     if (count := fitting(found)) < len(found):
@@ -63,8 +63,8 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
 
 
 def _as_planned(group: JobGroup, view: JobView, now_ms: int) -> JobGroup:
-    """With the original's times that are still ahead, or a reminder for next week would be sent
-    today."""
+    """Copies the original's start and expiry times if they are still in the future. Otherwise a
+    reminder for next week would be sent today."""
     return replace(
         group,
         run_at_ms=view.run_at_ms if now_ms < view.run_at_ms < FOR_JOBS_MS else 0,

@@ -1,5 +1,4 @@
-"""How many jobs fit a filter, and what holds ready jobs back: asked before something is done to all
-of them."""
+"""The routes that count the jobs matching a filter and show why ready jobs are blocked."""
 
 from __future__ import annotations
 
@@ -34,10 +33,10 @@ class HeldQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
 
 
-@routes.add("GET", "/v1/jobs/count", "Count the jobs that fit a filter", need=READ_QUEUE)
+@routes.add("GET", "/v1/jobs/count", "Count the jobs that match a filter", need=READ_QUEUE)
 async def count_jobs(call: Call[None, FailuresQuery]) -> CountAnswer:
-    """Those that failed are the dead letters. With `consistency=stale` their number may be some
-    seconds old, if there are very many."""
+    """`failed` counts dead letters. With `consistency=stale` and very many dead letters, that count
+    may be a few seconds old."""
     query, state, who = call.query, call.services.raft.state, WHO.get()
     require_asked(own(query.queue))
     noted = search_of(query.metadata, query.description)
@@ -56,7 +55,7 @@ async def count_jobs(call: Call[None, FailuresQuery]) -> CountAnswer:
 
 
 async def _live(services: Services, wanted: JobFilter, status: str) -> int:
-    """How many jobs of this status there are, looked through one by one."""
+    """Counts the matching live jobs with this status by scanning them."""
     wanted = only_own(replace(wanted, status=status))
     kinds = await kinds_of(services, wanted)
     return len(await live_ids(services, wanted, kinds, 0, views.job_count(services.raft.state)))
@@ -80,14 +79,17 @@ async def _failed(call: Call[None, FailuresQuery]) -> int:
 
 
 @routes.add(
-    "GET", "/v1/jobs/held", "Show which ready jobs no worker gets, and why", need=READ_QUEUE
+    "GET",
+    "/v1/jobs/held",
+    "Show which ready jobs are blocked from starting, and why",
+    need=READ_QUEUE,
 )
 async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
-    """The largest groups first. What waits for a free slot, or for room under a limit, is not
-    held: it passes by itself."""
+    """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
+    listed, because they start without intervention."""
     services, found, who = call.services, list[HeldJobs](), WHO.get()
     state, slices = services.raft.state, Slices(services.clock)
-    for lane in list(services.ready.lanes()):  # others change them meanwhile
+    for lane in list(services.ready.lanes()):  # Copy, because the lanes change during awaits.
         await slices.step()
         if lane.head() is None or not who.sees(lane.queue):
             continue
@@ -102,7 +104,7 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
         if placed.wants is None or placed.head() is None or not who.sees(placed.queue):
             continue
         if not views.gate_facts(state, *placed.key).is_offered:
-            continue  # what nobody offers is among the lanes above
+            continue  # already reported with the lanes above
         if placed.key not in places:
             places[placed.key] = Places(state, *placed.key)
         if places[placed.key].find(placed.wants)[0]:

@@ -1,4 +1,4 @@
-"""Changes fields in the payloads of many jobs; each keeps the rest of its own (RFC 7396)."""
+"""Applies a JSON merge patch (RFC 7396) to the payloads of dead letters that are replayed."""
 
 from __future__ import annotations
 
@@ -26,32 +26,35 @@ from quorate.wire.parsing.payload import ABSENT, mark_of, marked
 from quorate.wire.parsing.references import respelled
 
 Fields = Mapping[str, Raw]
-GROWTH_BYTES_MAX = 64 << 20  # that one request adds to all payloads together
+GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 def mended(job_id: int, payload: bytes, changes: Fields) -> bytes:
-    """The payload of a job with these fields. Raises ProblemError for one that has no fields: what
-    it says would be lost."""
+    """Returns the job's payload with `changes` merged in. Raises ProblemError if the payload is not
+    an object, because merging would discard it."""
     text = payload.strip()
     if text not in (b"", ABSENT) and not text.startswith(b"{"):
-        told = f"the payload of job {job_id} is no object, so there is nothing to merge into"
-        raise refuse("/payload_merge", f"{told}: choose other jobs, or give a whole `payload`")
+        message = (
+            f"the payload of job {job_id} is not a JSON object, so there is nothing to merge into"
+        )
+        raise refuse("/payload_merge", f"{message}: choose other jobs, or give a whole `payload`")
     return marked(respelled(merged(payload, changes), payload), mark_of(payload))
 
 
 def merged(payload: bytes | Raw, changes: Fields) -> bytes:
-    """An object with these fields; what is not named stays as it was written. In place of what is
-    no object comes one.
+    """Merges `changes` into a JSON object and leaves the other fields byte for byte as they were. A
+    value that is not an object is replaced by one.
 
-    Inner values stay views of the request. A copy at each level would multiply a deep change."""
+    Inner values stay views of the request. A copy at each level would multiply a deep change.
+    """
     try:
         fields = _fields_of(payload)
     except msgspec.MsgspecError:
         fields = {}
     for name, change in changes.items():
-        start = bytes(memoryview(change)[:4])  # The decoder has cut off the blanks.
+        start = bytes(memoryview(change)[:4])  # The decoder has stripped the whitespace.
         if start == b"null":
             fields.pop(name, None)
         elif start.startswith(b"{"):
@@ -64,15 +67,15 @@ def merged(payload: bytes | Raw, changes: Fields) -> bytes:
 async def replay_merged(
     services: Services, command: RetryJobs, job_ids: list[int], changes: Fields
 ) -> list[int]:
-    """As `propose_in_parts`, with a payload of its own for each job that had one. Raises
-    ProblemError before anything is done if a payload has no fields or would be too large."""
+    """Replays dead letters with `changes` merged into each payload, and returns one result code per
+    job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
     by_payload: dict[bytes, list[int]] = {}
     slices, grown = Slices(services.clock), 0
     for job_id in job_ids:
         await slices.step()
         view = views.job(services.raft.state, job_id)
         is_dead = view is not None and view.state == lifecycle.FAILED
-        # Who is no dead letter any more is refused by the machine, whatever the payload.
+        # The state machine rejects a job that is no longer a dead letter, whatever its payload.
         text = (
             mended(job_id, plain(services, view.payload), changes)
             if view is not None and is_dead
@@ -82,29 +85,30 @@ async def replay_merged(
             check_payload(text, services.settings)
             grown += len(text) - len(view.payload if view is not None else b"")
             if grown > GROWTH_BYTES_MAX:
-                told = (
+                message = (
                     f"the change is copied into each payload, which would add over "
                     f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
                 )
-                raise ProblemError("payload_too_large", told, pointer="/payload_merge")
+                raise ProblemError("payload_too_large", message, pointer="/payload_merge")
         by_payload.setdefault(text, []).append(job_id)
     codes: dict[int, int] = {}
     parts = _parts(by_payload)
     asked = len(job_ids) if sum(map(len, parts)) > 1 else 0
-    with one_entry(asked, services.raft.feature_level) as tell:
+    with one_entry(asked, services.raft.feature_level) as record_audit:
         for part in parts:
             commands = [_with_payload(command, ids, text) for text, ids in part]
             results: list[PerJob] = []
             try:
-                while SIGNER.get() and len(results) < len(commands):  # until one has told of all
+                # until the audit entry is written
+                while SIGNER.get() and len(results) < len(commands):
                     results.append(await propose(services, commands[len(results)]))
-                    tell(results[-1].codes)
+                    record_audit(results[-1].codes)
                 left = commands[len(results) :]
                 results += await asyncio.gather(*(propose(services, each) for each in left))
             except (NotLeader, Overloaded, ProblemError):
                 if not codes and len(commands) == 1:
                     raise
-                raise OutcomeUnknown from None  # these say that nothing was done, but a part may be
+                raise OutcomeUnknown from None  # Part of the request may have been applied.
             for (_, ids), result in zip(part, results, strict=True):
                 codes.update(zip(ids, result.codes, strict=True))
     return [codes.get(job_id, int(Rejected.NOT_DEAD)) for job_id in job_ids]
@@ -116,7 +120,7 @@ def _with_payload(command: RetryJobs, job_ids: list[int], payload: bytes) -> Ret
 
 
 def _parts(by_payload: dict[bytes, list[int]]) -> list[list[tuple[bytes, list[int]]]]:
-    """So many jobs at once that no entry of the log holds up the nodes."""
+    """Splits the jobs into parts of at most PART_JOBS, so that no log entry blocks the nodes."""
     parts: list[list[tuple[bytes, list[int]]]] = [[]]
     size = 0
     for text, ids in by_payload.items():

@@ -1,4 +1,4 @@
-"""Which jobs a request about many means: by ids, or all that `find` finds, up to IDS_MAX."""
+"""Selects the jobs of a bulk request, by ids or by a filter, up to IDS_MAX."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from quorate.wire.many_jobs import IDS_MAX
 
 
 class Selection(NamedTuple):
-    """`more`: others match, too."""
+    """The jobs that a bulk request acts on. `more` is true if further jobs match the filter."""
 
-    ids: Sequence[int | None]  # None for a text that is no id
-    shown: list[str]  # as they were given
+    ids: Sequence[int | None]  # None where the input is not a valid id
+    shown: list[str]  # the ids as the client sent them
     more: bool = False
 
     def valid(self) -> list[int]:
@@ -31,13 +31,13 @@ def by_ids(ids: Sequence[str | int]) -> Selection:
 
 
 def seen_by_ids(services: Services, ids: Sequence[str | int]) -> Selection:
-    """The same without jobs that are not for who asks."""
+    """Selects jobs by id, and treats jobs that the caller may not see as invalid ids."""
     chosen = by_ids(ids)
     return chosen._replace(ids=hide_others(services, chosen.ids))
 
 
 async def live_by_filter(services: Services, wanted: JobFilter) -> Selection:
-    """Jobs that are not over. In parts: thousands of rows at once would hold the loop."""
+    """Selects the unfinished jobs that match a filter, in parts so as not to block the loop."""
     wanted, last_id = only_own(wanted), 0
     kinds = await kinds_of(services, wanted)
     ids: list[int] = []
@@ -54,7 +54,7 @@ async def live_by_filter(services: Services, wanted: JobFilter) -> Selection:
 
 
 async def dead_by_filter(services: Services, wanted: JobFilter) -> Selection:
-    """Dead letters."""
+    """Selects the dead letters that match a filter."""
     wanted = only_own(wanted)
     if wanted.status not in DEAD_STATUSES:
         return _first([])
