@@ -375,7 +375,7 @@ for ask in (lambda: app.send_task("f"), lambda: app.AsyncResult("7").state):
         raise AssertionError
 """
     told = subprocess.check_output([sys.executable, "-c", program], text=True)
-    assert told.startswith("celery.contrib has no counterpart in quorate.celery; tests can take ")
+    assert told.startswith("celery.contrib has no counterpart in quorate.celery; tests can use ")
 
 
 def test_tests_may_replace_settings_and_methods(

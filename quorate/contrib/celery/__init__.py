@@ -1,9 +1,12 @@
-"""Celery's names on a cluster of Quorate, so that a project moves by changing its imports.
+"""Implements Celery's API on a Quorate cluster, so a project can move by changing its imports.
 
-from quorate.celery import Celery, shared_task, group, chain, chord
-from quorate.celery.schedules import crontab
+    from quorate.celery import Celery, shared_task, group, chain, chord
+    from quorate.celery.schedules import crontab
 
-Nothing of Celery is needed or used. What has no counterpart is refused where it is written.
+Celery itself is not needed. An unsupported feature raises an error where the program uses it.
+
+Each task call becomes a job whose payload is a `request.Message`. `graph.py` submits the jobs,
+`execution.py` runs them, and `lookup.py` translates their status into Celery's states.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from .utils import uuid
 
 
 class _Proxy:
-    """What `current_app` and `current_task` stand for at the moment of use."""
+    """Forwards every access to the application or task that is current at that time."""
 
     def __init__(self, find: Any) -> None:
         object.__setattr__(self, "_find", find)

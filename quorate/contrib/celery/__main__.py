@@ -1,4 +1,4 @@
-"""`python -m quorate.celery` takes what `celery` took."""
+"""`python -m quorate.celery` accepts the arguments of the `celery` command."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""`beat_schedule` as schedules of the cluster, which needs no process for them.
+"""Translates `beat_schedule` into cluster schedules, which need no beat process.
 
-As with beat a run starts beside one that still goes on, and after an outage what was missed runs
-once. Only a schedule with its own `is_due` method needs a process, because that is Python code:
+As in Celery, runs may overlap, and the runs that were missed during an outage are replaced by one
+run. Only a schedule with its own `is_due` method needs a process, because that is Python code:
 `Beat` evaluates such entries.
 """
 
@@ -42,14 +42,17 @@ ERROR_PAUSE_SECONDS = 10.0
 
 
 def specs_of(app: Celery) -> list[ScheduleSpec]:
-    """Raises ImproperlyConfigured, which names the entry."""
+    """Returns the cluster schedules. Raises ImproperlyConfigured for an invalid entry."""
     found: dict[str, ScheduleSpec] = {}
     for name, entry in (app.conf.beat_schedule or {}).items():
         if is_custom(entry.get("schedule")):
             continue
         spec = _spec(app, str(name), entry)
         if spec.id in found:
-            raise ImproperlyConfigured(f"beat_schedule: two names make the id {spec.id}: {name!r}")
+            raise ImproperlyConfigured(
+                f"beat_schedule: {name!r} and another entry both get the schedule id "
+                f"{spec.id}. Rename one of them"
+            )
         found[spec.id] = spec
     return [*found.values()]
 
@@ -85,7 +88,7 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
 
 
 def _id(main: str | None, name: str) -> str:
-    """Several projects may share a cluster, and use the same names."""
+    """Returns a schedule id with the application's name, because projects may share a cluster."""
     text = f"{main}:{name}" if main else name
     return re.sub(r"[^A-Za-z0-9._:-]+", "-", text).strip("-._:")[:128]
 
@@ -110,7 +113,7 @@ def _custom_entries(app: Celery) -> dict[str, Mapping[str, Any]]:
 
 
 def warn_of_custom_schedules(app: Celery) -> None:
-    """For a worker that does not evaluate them."""
+    """Warns that this worker does not run the entries that have their own `is_due`."""
     if names := sorted(_custom_entries(app)):
         logger.warning(
             "these beat_schedule entries have their own is_due(), so they run only while one "

@@ -28,7 +28,7 @@ NO_STAMPS = (
 
 
 class Signature(dict[str, Any]):
-    """One call of a task. What is combined with `|` runs one after the other."""
+    """A task call with its arguments and options. `a | b` builds a chain."""
 
     kind: str | None = None
 
@@ -45,7 +45,7 @@ class Signature(dict[str, Any]):
         **more: Any,
     ) -> None:
         self._app = app
-        if isinstance(task, Mapping):  # what another one was stored as
+        if isinstance(task, Mapping):  # The dict form of another signature.
             super().__init__(task)
             return
         super().__init__(
@@ -75,7 +75,7 @@ class Signature(dict[str, Any]):
 
     @property
     def type(self) -> Task:
-        """The task, which has to be known here."""
+        """The task object. Raises NotRegistered if this process does not have the task."""
         found: Task = self.app.tasks[self.task]
         return found
 
@@ -123,7 +123,7 @@ class Signature(dict[str, Any]):
         return copy
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
-        """More options, for when it is sent."""
+        """Sets execution options and returns this signature."""
         if immutable is not None:
             self.set_immutable(immutable)
         self.options.update(options)
@@ -133,11 +133,11 @@ class Signature(dict[str, Any]):
         self["immutable"] = immutable
 
     def link(self, callback: Any) -> Any:
-        """Called with the result of this one."""
+        """Adds a callback, which is called with the result of this task."""
         return self._linked("link", callback)
 
     def link_error(self, errback: Any) -> Any:
-        """Called if this one fails."""
+        """Adds an errback, which is called if this task fails."""
         return self._linked("link_error", errback)
 
     def _linked(self, name: str, callback: Any) -> Any:
@@ -178,7 +178,7 @@ class Signature(dict[str, Any]):
     # -- running it --------------------------------------------------------------------------------
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Runs the task here and now."""
+        """Calls the task function in this process."""
         whole = self.clone(args, kwargs)
         return whole.type(*whole.args, **whole.kwargs)
 
@@ -198,7 +198,7 @@ class Signature(dict[str, Any]):
         return send(self.clone(args, kwargs, **given))
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Runs it here and now, as workers would."""
+        """Runs the signature eagerly in this process."""
         from .local import run_canvas
 
         throw = options.pop("throw", None)
@@ -231,7 +231,7 @@ def _short(node: Any) -> str:
 
 
 def _links(node: Signature) -> tuple[Any, ...]:
-    """What it adds to a chain. One with callbacks or a time of its own stays a whole."""
+    """Returns the steps that `node` adds to a chain. A chain with options stays one step."""
     return tuple(node.tasks) if isinstance(node, chain) and not node.options else (node,)
 
 
@@ -296,7 +296,7 @@ class _Several(Signature):
 
     @property
     def app(self) -> Celery:
-        """Unless it was given, the application of the first task."""
+        """The application that was given, or else the application of the first task."""
         if self._app is None and not isinstance(self.tasks, LazyHeader) and self.tasks:
             return self.tasks[0].app
         return super().app
@@ -320,7 +320,7 @@ class _Several(Signature):
 
     @property
     def given(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """What it was called with, for its first tasks."""
+        """The arguments of the canvas itself, which are passed to its first tasks."""
         parts = ("tasks", "body") if self.kind == "chord" else ("tasks",)
         kwargs = {name: v for name, v in self.kwargs.items() if name not in parts}
         return tuple(self.args), kwargs
@@ -359,7 +359,7 @@ class chain(_Several):
 
 
 class group(_Several):
-    """Tasks side by side. A task after it gets the list of what they have returned."""
+    """Runs tasks in parallel. A task after the group gets the list of their results."""
 
     kind = "group"
 
@@ -396,7 +396,7 @@ class group(_Several):
         return iter(self.tasks)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
-        """Lets its tasks begin one after the other, `step` seconds apart."""
+        """Gives the tasks countdowns that are `step` seconds apart."""
         for number, each in enumerate(self.tasks):
             seconds = start + number * step
             each.set(countdown=seconds if stop is None else min(seconds, stop))
@@ -445,7 +445,7 @@ class chord(_Several):
             each.set_immutable(immutable)
 
     def __call__(self, body: Any = None, **options: Any) -> Any:
-        """Sends it, and gives the result of the body."""
+        """Sends the chord and returns the result of its body."""
         whole = self.clone(**options)
         if body is not None:
             whole.body = body
@@ -497,7 +497,7 @@ def xmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any
 
 
 def xstarmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
-    """The same with the arguments of each call in an item."""
+    """One job that calls the task for each item, with the item as its argument list."""
     return Signature(STARMAP, (), {"task": task, "it": list(it)}, options, immutable=True, app=app)
 
 
@@ -527,7 +527,7 @@ def type_of(fields: Mapping[str, Any]) -> Any:
 def signature(
     task: Any, args: Any = None, kwargs: Any = None, *, app: Celery | None = None, **options: Any
 ) -> Any:
-    """Of a task or its name; or what was made of one on its way through JSON."""
+    """Returns a signature for a task, a task name, or the dict form of a signature."""
     if isinstance(task, Signature):
         return task
     if isinstance(task, Mapping):
@@ -536,7 +536,7 @@ def signature(
 
 
 def maybe_signature(value: Any, app: Celery | None = None, clone: bool = False) -> Any:
-    """None stays None."""
+    """Converts a value to a signature, but returns None for None."""
     if value is None:
         return None
     made = signature(value, app=app)

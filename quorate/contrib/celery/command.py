@@ -1,5 +1,5 @@
-"""`python -m quorate.celery -A proj worker -l info -Q mail -c 4`: the command line of Celery, as
-Procfiles and units have it, for `quorate worker`."""
+"""Runs a Quorate worker from Celery's command line, so Procfiles and service units keep their
+flags. Example: `python -m quorate.celery -A proj worker -l info -Q mail -c 4`."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ INSTEAD = {
     "flower": "the dashboard of a node",
     "inspect": "quorate jobs list --status running, and quorate workers list",
     "list": "quorate queues list",
-    "migrate": "nothing: there is no broker",
-    "multi": "one `worker` for each unit of your system",
+    "migrate": "no command, because there is no broker to migrate",
+    "multi": "one systemd unit or other service for each `worker`",
     "purge": "quorate queues purge NAME",
     "report": "quorate cluster status",
     "result": "quorate jobs show ID",
     "shell": "python, and `from proj.celery import app`",
     "status": "quorate workers list",
 }
-# Flags that say how workers talk to each other by a broker, or where beat keeps its times.
+# These flags configure the broker or Celery's internals. They are accepted and ignored.
 UNUSED = (
     *("--without-gossip", "--without-mingle", "--without-heartbeat", "--task-events"),
     *("--no-color", "--disable-prefetch", "--purge-offline"),
@@ -50,29 +50,38 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "-b", "--broker", help="only orders priorities: QUORATE_NODES names the cluster"
     )
-    parser.add_argument("--workdir", help="the folder to begin in")
+    parser.add_argument("--workdir", help="the working directory")
     commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
-    worker = commands.add_parser("worker", help="run tasks until a signal ends it")
+    worker = commands.add_parser("worker", help="run tasks until the process gets a signal")
     beat = commands.add_parser("beat", help="run the schedules that have their own is_due()")
     for each in (worker, beat):
         each.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
         each.add_argument("-l", "--loglevel", default="info")
-        each.add_argument("-f", "--logfile", help="in place of stderr")
-        each.add_argument("-s", "--schedule", "--schedule-filename", help="has no use")
-        each.add_argument("-S", "--scheduler", help="see beat_scheduler")
-        each.add_argument("--pidfile", help="has no use")
+        each.add_argument("-f", "--logfile", help="write the log to this file instead of stderr")
+        each.add_argument("-s", "--schedule", "--schedule-filename", help="ignored")
+        each.add_argument(
+            "-S",
+            "--scheduler",
+            help="the setting beat_scheduler; only Celery's default is accepted",
+        )
+        each.add_argument("--pidfile", help="ignored")
     add = worker.add_argument
     add("-Q", "--queues", help="queues to serve, separated by commas")
-    add("-c", "--concurrency", type=int, help="tasks at a time (one for each core)")
+    add(
+        "-c",
+        "--concurrency",
+        type=int,
+        help="number of tasks that run at a time (default: one for each core)",
+    )
     add("-P", "--pool", help="prefork, threads or solo")
-    add("-n", "--hostname", help="how the worker is shown")
+    add("-n", "--hostname", help="the name of the worker")
     add(
         "-B",
         "--beat",
         action="store_true",
         help="also run the schedules that have their own is_due()",
     )
-    add("--autoscale", metavar="MAX,MIN", help="MAX tasks at a time")
+    add("--autoscale", metavar="MAX,MIN", help="always runs MAX tasks at a time; MIN is ignored")
     add("--max-tasks-per-child", type=int)
     add("--max-memory-per-child", type=int, metavar="KIB")
     add("--time-limit", type=float)
@@ -83,7 +92,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
-    """The exit code."""
+    """Runs the command and returns its exit code."""
     given = list(sys.argv[1:] if argv is None else argv)
     commands = (
         word
@@ -91,7 +100,7 @@ def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
         if word in (*INSTEAD, "worker", "beat") and before not in ("-A", "--app", "--workdir")
     )
     if (wanted := next(commands, "")) in INSTEAD:
-        print(f"there is no `{wanted}` here: use {INSTEAD[wanted]}", file=sys.stderr)
+        print(f"the command `{wanted}` is not supported: use {INSTEAD[wanted]}", file=sys.stderr)
         return 2
     args = _parser().parse_args(given)
     if args.workdir:
@@ -115,12 +124,14 @@ def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
 
 
 def find(name: str | None) -> tuple[str, Celery]:
-    """The application that `-A` means, and `module:name` for it. Raises ImproperlyConfigured."""
+    """Returns `module:name` and the application for `-A`. Raises ImproperlyConfigured."""
     from .app import Celery
 
     name = name or os.environ.get("CELERY_APP")
     if not name:
-        raise ImproperlyConfigured("-A names the module of the application: -A proj")
+        raise ImproperlyConfigured(
+            "no application was given. Name its module with -A, as in -A proj"
+        )
     module_name, _, attribute = name.partition(":")
     for place in (module_name, f"{module_name}.celery"):
         try:
@@ -137,12 +148,15 @@ def find(name: str | None) -> tuple[str, Celery]:
 
 
 def _place_of(app: Celery) -> tuple[str, Celery]:
-    """Of an application that a program has started itself: the worker imports that as a module."""
+    """Finds the module of an application that starts its own worker, which has to import it."""
     from .worker import place_of
 
     name, attribute = place_of(app)
     if not name:
-        raise ImproperlyConfigured("put the application into a module, and name it: -A module:name")
+        raise ImproperlyConfigured(
+            "the worker cannot import this application. Assign it to a variable of a module, "
+            "and pass -A module:name"
+        )
     own = Path(str(sys.modules[name].__file__)).stem if name == "__main__" else name
     return find(f"{own}:{attribute}")
 
@@ -179,7 +193,7 @@ def _worker(args: Any, spec: str, app: Celery) -> int:
 
 
 def shown_name(pattern: str) -> str:
-    """With the name of this machine for `%h`, and its parts for `%n` and `%d`."""
+    """Expands Celery's placeholders: `%h` is the host name, `%n` and `%d` are its parts."""
     host = os.uname().nodename
     name, _, domain = host.partition(".")
     for sign, value in {"%h": host, "%n": name, "%d": domain, "%i": "", "%I": ""}.items():
@@ -188,7 +202,7 @@ def shown_name(pattern: str) -> str:
 
 
 def _beat(args: Any, spec: str, app: Celery) -> int:
-    """Stays until a signal even if it has nothing to do, or a supervisor would restart it."""
+    """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
     from ...clients.texts.log_lines import configure
     from .beat import Beat
     from .lifecycle import set_up_logging

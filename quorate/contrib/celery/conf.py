@@ -1,8 +1,8 @@
-"""`app.conf`: settings under Celery's names, of which each is kept, told or refused.
+"""`app.conf`: Celery's settings, each of which is applied, ignored or refused.
 
-`USED` act here as they do there. What belongs to a broker, a result store or the inside of Celery's
-worker is told once in the log. What would silently change what a program does is refused, with the
-way that leads on.
+The settings in `USED` work as in Celery. Settings of the broker, the result backend and Celery's
+internals are ignored, and logged once. A setting is refused if ignoring it would change what the
+program does.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ USED: dict[str, Any] = {
     "beat_cron_starting_deadline": None,
     "beat_max_loop_interval": None,
     "beat_schedule": {},
-    "broker_url": None,  # says in which order priorities run
+    "broker_url": None,  # Determines the order of priorities.
     "enable_utc": True,
     "imports": (),
     "include": (),
@@ -50,19 +50,21 @@ USED: dict[str, Any] = {
     "worker_disable_rate_limits": False,
     "worker_pool": "prefork",
 }
-# Of the rest, these say which way to go; all others have no use here.
+# Explanations that are logged with these ignored settings.
 INSTEAD = {
     "broker_transport_options": "only its priority_steps apply",
     "result_backend": "results stay in the cluster, for 30 days",
-    "result_expires": "nodes keep ended jobs for their `history_retention_days` (30)",
-    "worker_prefetch_multiplier": "a worker is given as many tasks as it has free slots; for many "
-    "short ones give it more than cores, with worker_concurrency",
+    "result_expires": "nodes keep finished jobs for `history_retention_days`, 30 by default",
+    "worker_prefetch_multiplier": (
+        "a worker takes only as many tasks as it has free slots; for many short tasks, raise "
+        "worker_concurrency above the number of cores"
+    ),
     "worker_send_task_events": "the dashboard needs no events",
     "task_send_sent_event": "the dashboard needs no events",
     "task_publish_retry": "clients repeat a submission for 30 s; in a web server for 2 s",
     "worker_log_format": "see `quorate worker --log-format`",
 }
-OLD = {  # the names of before 4.0 that do not follow from the new ones
+OLD = {  # Names from before Celery 4.0 that cannot be derived from the new names.
     "CELERYBEAT_SCHEDULE": "beat_schedule",
     "CELERYD_CONCURRENCY": "worker_concurrency",
     "CELERYD_MAX_TASKS_PER_CHILD": "worker_max_tasks_per_child",
@@ -85,13 +87,13 @@ OLD = {  # the names of before 4.0 that do not follow from the new ones
 }
 BEATS = (None, "", "celery.beat:PersistentScheduler", "celery.beat.PersistentScheduler")
 ACKS = ("task_acks_on_failure_or_timeout", "task_acks_on_failure", "task_acks_on_timeout")
-ACKED = "a task that has failed runs again if it says so: autoretry_for=(Exception,)"
+ACKED = "this is not supported. To run a failed task again, give it autoretry_for=(Exception,)"
 NOTHING = object()
 POOLS = ("prefork", "processes", "threads", "solo")
 
 
 def _name_of(key: str, namespace: str) -> str | None:
-    """What a key of a settings module is called here; None if it is none of ours."""
+    """Returns the setting that a key of a settings module stands for, or None."""
     if namespace:
         prefix = namespace if namespace.endswith("_") else f"{namespace}_"
         return key[len(prefix) :].lower() if key.startswith(prefix) else None
@@ -106,7 +108,7 @@ def _name_of(key: str, namespace: str) -> str | None:
 
 @cache
 def _keys_of(name: str, namespace: str) -> tuple[str, ...]:
-    """What may stand for a setting in a source."""
+    """Returns the keys under which a source may have this setting."""
     if namespace:
         return (f"{namespace.removesuffix('_')}_{name.upper()}",)
     old = (key for key, new in OLD.items() if new == name)
@@ -114,7 +116,7 @@ def _keys_of(name: str, namespace: str) -> tuple[str, ...]:
 
 
 def _loaded(source: Any) -> Any:
-    """A module, class or dict, which may be named as `module:name` or `module.name`."""
+    """Imports a source that is given as `module:name` or `module.name`."""
     if not isinstance(source, str):
         return source
     module_name, colon, name = source.partition(":")
@@ -129,8 +131,8 @@ def _loaded(source: Any) -> Any:
 
 
 class Source(NamedTuple):
-    """A module, class or dict with settings. It is asked each time, as tests change those of Django
-    for a while."""
+    """A module, class or dict with settings. Values are not cached, because tests override Django's
+    settings temporarily."""
 
     held: Any
     namespace: str
@@ -153,11 +155,11 @@ class Source(NamedTuple):
 
 
 class Settings(MutableMapping[str, Any]):
-    """Read by attribute or key. A source is looked at when the first setting is asked for, as the
-    settings of Django need the environment to be complete."""
+    """The settings, readable by attribute or key. The source is loaded when the first setting is
+    read, because Django's settings need a complete environment."""
 
     def __init__(self, given: Mapping[str, Any], on_ready: Callable[[], None]) -> None:
-        self._values: dict[str, Any] = {}  # which the program has set: they win over a source
+        self._values: dict[str, Any] = {}  # Set directly; these override the source.
         self._named: tuple[Any, str] | None = None
         self._source = Source({}, "")
         self._told: set[str] = set()
@@ -195,7 +197,7 @@ class Settings(MutableMapping[str, Any]):
             return found
         found = _default(name)
         if isinstance(found, dict):
-            values[name] = found  # to which programs add entries
+            values[name] = found  # Programs add entries to this dict.
         return found
 
     def __setitem__(self, name: str, value: Any) -> None:
@@ -226,7 +228,7 @@ class Settings(MutableMapping[str, Any]):
             self[name] = value
 
     def tell_unused(self) -> None:
-        """For a worker: which settings have no use here, once."""
+        """Logs the settings that are ignored, each only once."""
         unused = [
             name
             for name, value in self.items()
@@ -236,10 +238,10 @@ class Settings(MutableMapping[str, Any]):
         ways = [f"{name} ({INSTEAD[name]})" for name in unused if name in INSTEAD]
         rest = sorted(name for name in unused if name not in INSTEAD and _is_celerys(name))
         if told := sorted(ways) + rest:
-            logger.info("settings of Celery without a use here: %s", ", ".join(told))
+            logger.info("these Celery settings are ignored: %s", ", ".join(told))
 
 
-# What Celery's own settings begin with; programs keep others of theirs in the same place.
+# The prefixes of Celery's settings. Programs may keep their own settings in the same place.
 PARTS = (
     *("accept_", "beat_", "broker_", "cache_", "cassandra_", "control_", "couchbase_", "database_"),
     *("elasticsearch_", "event_", "mongodb_", "redis_", "result_", "s3_", "security_", "task_"),
@@ -261,12 +263,13 @@ def _default(name: str) -> Any:
 
 
 def _check(name: str, value: Any) -> None:
-    """Raises ImproperlyConfigured."""
+    """Raises ImproperlyConfigured for a setting that cannot be honoured."""
     if name in ("task_serializer", "result_serializer") and value not in (None, "json"):
         if value == "pickle":
             raise ImproperlyConfigured(
-                f"{name}='pickle': arguments and results are JSON, with dates, decimals, UUIDs and "
-                "bytes. Hand over an id in place of an object, and leave the setting out"
+                f"{name}='pickle' is not supported. Arguments and results are JSON, with "
+                "dates, decimals, UUIDs and bytes. Remove the setting, and pass ids "
+                "instead of objects"
             )
         if value in ("msgpack", "yaml"):
             logger.info("%s=%r: tasks are sent as JSON", name, value)
@@ -274,12 +277,13 @@ def _check(name: str, value: Any) -> None:
         raise ImproperlyConfigured(f"{name}=False: {ACKED}")
     if name == "beat_scheduler" and value not in BEATS:
         raise ImproperlyConfigured(
-            f"beat_scheduler={value!r}: the cluster runs the schedules, and reads `beat_schedule` "
-            "only. Bring those of a database to it with `quorate schedules import`, and leave the "
-            "setting out"
+            f"beat_scheduler={value!r} is not supported, because the cluster runs the "
+            "schedules and reads only `beat_schedule`. Import schedules from a database "
+            "with `quorate schedules import`, and remove the setting"
         )
     if name == "worker_pool" and value is not None and value not in POOLS:
         raise ImproperlyConfigured(
-            f"worker_pool={value!r}: there are {', '.join(POOLS)}. For many tasks that wait, take "
-            "'threads' with worker_concurrency=200, or `async def` with Quorate's own tasks"
+            f"worker_pool={value!r} is not supported. The pools are {', '.join(POOLS)}. "
+            "For many tasks that wait for I/O, use 'threads' with "
+            "worker_concurrency=200, or native `async def` tasks"
         )

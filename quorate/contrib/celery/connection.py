@@ -1,4 +1,4 @@
-"""`app.connection()`: programs open one to see whether their broker is there, or hand it on."""
+"""`app.connection()`, which programs use for health checks or pass to `apply_async`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
 
 class Connection:
-    """The cluster, as far as it can be taken for a broker."""
+    """A stand-in for a broker connection. It can only check that the cluster is available."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
 
     def ensure_connection(self, *args: Any, **more: Any) -> Self:
-        """Raises OperationalError unless a node answers that knows a leader."""
+        """Raises OperationalError unless the cluster's leader can be reached."""
         client, thread = self._app.scheduler.sync_parts()
         try:
             thread.call(client.cluster(consistency="leader"))
@@ -29,7 +29,7 @@ class Connection:
     connect = ensure_connection
 
     def close(self) -> None:
-        """The client keeps its connections."""
+        """Does nothing, because the application's client owns the connections."""
 
     release = close
 
@@ -41,6 +41,6 @@ class Connection:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"connection.{name} has no counterpart: there is no broker. `quorate queues list`, or "
-            "app.scheduler.client.queues, tell what waits"
+            f"connection.{name} has no counterpart: there is no broker. To see waiting "
+            "tasks, use `quorate queues list` or app.scheduler.client.queues"
         )

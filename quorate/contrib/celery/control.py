@@ -1,4 +1,4 @@
-"""`app.control`: the parts of it that act on tasks. Workers are asked by the cluster."""
+"""`app.control`: revokes, purges and rate limits tasks, and inspects workers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Inspect:
         )
 
     def _workers(self) -> list[WorkerView]:
-        """Those that run a Celery application."""
+        """Returns the connected workers that run a Celery application."""
         client, thread = self._app.scheduler.sync_parts()
         return [
             each
@@ -94,7 +94,7 @@ def _celery_tasks(worker: WorkerView) -> list[str]:
 
 
 class Control:
-    """Revokes, purges and limits."""
+    """The supported part of Celery's remote control API."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
@@ -112,7 +112,7 @@ class Control:
         return [{name: reply} for name, reply in (self.inspect(destination).ping() or {}).items()]
 
     def revoke(self, task_id: str | Iterable[str], terminate: bool = False, **more: Any) -> None:
-        """Tasks that have not begun do not begin; with `terminate` others are stopped, too."""
+        """Keeps the tasks from starting. With `terminate`, running tasks are stopped too."""
         for each in [task_id] if isinstance(task_id, str) else task_id:
             self._app.AsyncResult(each).revoke(terminate=terminate)
 
@@ -120,7 +120,7 @@ class Control:
         self.revoke(task_id, terminate=True)
 
     def purge(self) -> int:
-        """Cancels what waits in the queues of this application; how much that was."""
+        """Cancels the waiting jobs in this application's queues, and returns their number."""
         from .worker import queues_of
 
         client, thread = self._app.scheduler.sync_parts()
@@ -129,7 +129,7 @@ class Control:
     discard_all = purge
 
     def rate_limit(self, task_name: str, rate_limit: Any, **more: Any) -> None:
-        """For all workers together."""
+        """Sets the rate limit of a task, which applies to all workers together."""
         from .limits import rate_text
 
         client, thread = self._app.scheduler.sync_parts()

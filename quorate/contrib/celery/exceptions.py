@@ -1,5 +1,4 @@
-"""The exceptions that programs written for Celery catch and raise, and how one that a worker has
-told of by its name becomes an exception again."""
+"""Celery's exception classes, and a function that rebuilds an exception from its name."""
 
 from __future__ import annotations
 
@@ -13,11 +12,11 @@ from ...errors import NonRetryable, QuorateError, RetryLater
 
 
 class CeleryError(Exception):
-    """Base of what is raised here."""
+    """The base class of most exceptions in this package."""
 
 
 class ImproperlyConfigured(CeleryError):
-    """A setting, or an option of a task, that nothing here could keep. The text names the way."""
+    """A setting or a task option is invalid or not supported."""
 
 
 class NotRegistered(KeyError, CeleryError):
@@ -28,19 +27,19 @@ class NotRegistered(KeyError, CeleryError):
 
 
 class AlreadyRegistered(CeleryError):
-    """A second task of that name."""
+    """A task with that name is already registered."""
 
 
 class TimeoutError(CeleryError):
-    """The task had not ended when the patience of `get` did."""
+    """The task did not finish within the timeout of `get`."""
 
 
 class OperationalError(CeleryError):
-    """The cluster could not be reached, or has not taken the task."""
+    """The cluster could not be reached, or did not accept the task."""
 
 
 def unreachable(error: Exception) -> OperationalError:
-    """Programs catch it by kombu's name, too, which is another class where kombu is installed."""
+    """Returns an OperationalError. If kombu is loaded, it is also kombu's OperationalError."""
     theirs = getattr(sys.modules.get("kombu.exceptions"), "OperationalError", OperationalError)
     if issubclass(OperationalError, theirs):
         return OperationalError(str(error))
@@ -49,11 +48,11 @@ def unreachable(error: Exception) -> OperationalError:
 
 
 class EncodeError(CeleryError, TypeError):
-    """An argument or a result that has no form in JSON."""
+    """An argument or a result cannot be serialised as JSON."""
 
 
 class TaskPredicate(CeleryError):
-    """Raised in a task to say how it goes on, rather than that it has failed."""
+    """The base class of exceptions that control a task's state instead of reporting an error."""
 
 
 class Retry(TaskPredicate, RetryLater):
@@ -75,11 +74,11 @@ class Retry(TaskPredicate, RetryLater):
 
 
 class Ignore(TaskPredicate):
-    """The task keeps the state that it has said itself, and nothing is called after it."""
+    """Ends the task without a result. It keeps its custom state, and no callback runs."""
 
 
 class Reject(TaskPredicate):
-    """The task is not for this worker: with `requeue` it runs again, else it has failed."""
+    """Rejects the task. With `requeue` the task runs again, and otherwise it fails."""
 
     def __init__(self, reason: Any = None, requeue: bool = False) -> None:
         super().__init__(reason, requeue)
@@ -87,11 +86,11 @@ class Reject(TaskPredicate):
 
 
 class TaskError(CeleryError):
-    """Something is wrong with how a task has gone."""
+    """The base class of errors about the outcome of a task."""
 
 
 class MaxRetriesExceededError(TaskError):
-    """`self.retry` was called once too often."""
+    """`self.retry` was called after the last allowed retry."""
 
     def __init__(self, *args: Any, task_args: Any = (), task_kwargs: Any = None) -> None:
         super().__init__(*args)
@@ -103,7 +102,7 @@ class TaskRevokedError(TaskError):
 
 
 class ChordError(TaskError):
-    """A task before the body of a chord has failed, so the body never runs."""
+    """A task in the header of a chord has failed, so the body does not run."""
 
 
 class TimeLimitExceeded(Exception):
@@ -111,14 +110,14 @@ class TimeLimitExceeded(Exception):
 
 
 class SoftTimeLimitExceeded(Exception):
-    """Raised in a task when its `soft_time_limit` is over."""
+    """Raised inside a task when it exceeds its `soft_time_limit`."""
 
     def __str__(self) -> str:
         return f"SoftTimeLimitExceeded{self.args}"
 
 
 class WorkerLostError(Exception):
-    """The process that ran the task is gone."""
+    """The process or worker that was running the task has died."""
 
 
 TIMEOUT, LOST = "timeout", ("worker_lost", "ProcessCrashed", "worker_stopped")
@@ -126,8 +125,8 @@ LINE = "; so was the one before it"
 
 
 def exception_of(error_type: str, message: str, modules: Iterable[str] = ()) -> BaseException:
-    """What was raised in a worker, as far as that is known here: the class is looked for among the
-    builtin ones, Celery's, and what `modules` import. Another gets a class of that name."""
+    """Rebuilds an exception from its class name and message. The class is looked up in `modules`,
+    in this module and in the builtins. If it is not found, a new class with that name is used."""
     if error_type == TIMEOUT:
         return TimeLimitExceeded(message)
     if error_type in LOST:
@@ -135,14 +134,14 @@ def exception_of(error_type: str, message: str, modules: Iterable[str] = ()) -> 
     kind = _class_of(error_type, modules)
     if kind is None:
         kind = type(error_type or "Exception", (Exception,), {"__module__": "quorate.celery"})
-    if issubclass(kind, KeyError):  # shows its argument as source text
+    if issubclass(kind, KeyError):  # The message of a KeyError is the repr of its argument.
         try:
             return kind(ast.literal_eval(message))
         except (ValueError, SyntaxError):
             pass
     try:
         return kind(message)
-    except Exception:  # it wants other arguments than a text
+    except Exception:  # The constructor needs other arguments than a message.
         made = kind.__new__(kind)
         made.args = (message,)
         return made

@@ -47,11 +47,11 @@ logger = logging.getLogger("quorate.celery")
 
 REQUEUE_SECONDS = 1.0
 SOON_SECONDS = 1.0
-DEFER_SECONDS_MAX = 3_600.0  # A task that has returned waits so long to send its successors.
+DEFER_SECONDS_MAX = 3_600.0  # The longest wait of a finished task to send its successors.
 
 
 class Replaced(BaseException):
-    """The task has given its place to another one, which returned this."""
+    """Ends a task whose replacement has already run. `value` is the replacement's result."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -70,7 +70,7 @@ class ExceptionInfo:
 
 
 class Outcome(msgspec.Struct):
-    """`value`: what was returned, or the exception."""
+    """The outcome of one run. `value` is the return value or the exception."""
 
     state: str
     value: Any = None
@@ -84,8 +84,8 @@ def execute(
     the hooks do; if it raises, the task has failed."""
     with running(task, request):
         args, kwargs, task_id = request.args, request.kwargs, request.id or ""
-        told = {"task_id": task_id, "task": task, "args": args, "kwargs": kwargs}
-        signals.task_prerun.send(task, **told)
+        details = {"task_id": task_id, "task": task, "args": args, "kwargs": kwargs}
+        signals.task_prerun.send(task, **details)
         outcome = _call(task, request)
         if on_return is not None and outcome.state == states.SUCCESS:
             try:
@@ -96,7 +96,7 @@ def execute(
         value, info = outcome.value, outcome.info
         if outcome.state in (states.SUCCESS, states.FAILURE):
             _hook(request, task.after_return, outcome.state, value, task_id, args, kwargs, info)
-        signals.task_postrun.send(task, **told, retval=value, state=outcome.state)
+        signals.task_postrun.send(task, **details, retval=value, state=outcome.state)
         return outcome
 
 
@@ -179,10 +179,10 @@ class Returned(msgspec.Struct, omit_defaults=True):
 
 
 class Kept(msgspec.Struct, omit_defaults=True):
-    """What a job that runs again has left for its next attempt. Arguments only if they changed."""
+    """The checkpoint that a job leaves for its next attempt. It has only changed arguments."""
 
     retries: int = 0
-    until: float = 0.0  # in seconds since 1970: not before
+    until: float = 0.0  # When the retry is due, in seconds since 1970.
     args: list[Any] | None = None
     kwargs: dict[str, Any] | None = None
     is_long: bool = True  # The pause may be longer than the cluster postpones a job at a time.
@@ -208,7 +208,7 @@ def work(task: Task, message: Message) -> Any:
     if kept.returned is not None:
         return _resume(task, sender, request, kept)
     if message.about is not None:
-        if (given := _of_failure(task, message)) is None:
+        if (given := _errback_arguments(task, message)) is None:
             return None
         request.args = (*given, *request.args)
     if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
@@ -251,7 +251,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: Kept) -> Any:
     if outcome.state == states.SUCCESS:
         return output
     if outcome.state == states.IGNORED and message.is_workflow_step:
-        return _said(request)
+        return _custom_outcome(request)
     if isinstance(value, Retry):
         _retry(sender, request, value, kept)
     elif outcome.state == states.REJECTED and value.requeue:
@@ -417,20 +417,20 @@ def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: Kept) -> 
 # -- steps of workflows, which is how protocol 1 ran canvases --------------------------------------
 
 
-def _said(request: Request) -> Any:
-    """The end of a task that raised Ignore: what it has said of itself, if that is an end."""
+def _custom_outcome(request: Request) -> Any:
+    """Returns or raises the final state that a task set with `update_state` before Ignore."""
     state, meta = request.said_state or ("", None)
     if state not in states.EXCEPTION_STATES:
         return encode(meta) if state == states.SUCCESS else None
-    told = meta if isinstance(meta, dict) else {"exc_message": meta}
-    text = told.get("exc_message")
+    details = meta if isinstance(meta, dict) else {"exc_message": meta}
+    text = details.get("exc_message")
     text = "".join(map(str, text)) if isinstance(text, (list, tuple)) else str(text or state)
-    raise exception_of(str(told.get("exc_type") or "Ignore"), text)
+    raise exception_of(str(details.get("exc_type") or "Ignore"), text)
 
 
-def _of_failure(task: Task, message: Message) -> tuple[Any, ...] | None:
-    """What a task is called with that stands for the failure of another one: the id of that, or, if
-    it takes more, a request, the exception and the traceback. None: that one was only revoked."""
+def _errback_arguments(task: Task, message: Message) -> tuple[Any, ...] | None:
+    """Returns the arguments of an errback: the id of the failed task, or the request, the exception
+    and the traceback. Returns None if the task was revoked instead."""
     about = message.about or {}
     error_type = about.get("error_type") or ""
     if about.get("status") != "failed" or error_type == states.EXPIRED:

@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from .app import Celery
 
 ADDED = -1  # The index of a member that `add_to_chord` has added.
-SENDS_MAX = 100_000  # Each run of a task has so many numbers for the jobs that it sends.
+SENDS_MAX = 100_000  # The range of sequence numbers for one run of a task.
 SLOW_SECONDS = 0.2  # Tasks from a generator are not held back for longer to fill a batch.
 RESEND_SECONDS = 90.0  # Longer than the minute after which a submission quota is renewed.
-MARGIN_SECONDS = 2.0  # Resending stops so long before the time limit, to report the real error.
+MARGIN_SECONDS = 2.0  # Resending stops this long before the time limit.
 
 
 def send(node: Signature) -> Any:
@@ -409,7 +409,7 @@ class WorkerSender(Sender):
         """The first sender has checked the id, or it is the id of a task that was replaced."""
 
     def _token(self) -> str:
-        """The same in every attempt of the job, so that a repeated attempt finds the same chord."""
+        """Returns a chord token that is the same in every attempt, so a repeat finds its chord."""
         secret = self.message.id or self.message.nonce or self.message.root_id
         text = f"{secret} {self.context.job_id} {self._next_number('')}"
         return str(uuids.uuid5(uuids.NAMESPACE_OID, text))

@@ -1,5 +1,7 @@
-"""`import quorate.celery.instead` as the first line of a project: from then on `celery` is this
-package for all its modules, and for those of others that it uses. So a large one moves by a line.
+"""Makes `celery` an alias of this package, for the project and for the libraries that it uses.
+
+Put `import quorate.celery.instead` in the first line of the project. No other import has to
+change.
 """
 
 from __future__ import annotations
@@ -13,19 +15,21 @@ from importlib.util import find_spec
 from types import ModuleType
 
 NAME = "celery"
-# Applications of Django that work inside Celery. Their tables stay where they are.
+# Django apps that depend on Celery's internals, with the advice for the import error.
 GONE = {
-    "django_celery_beat": "the cluster keeps the schedules. Bring those of its tables there with "
-    "`quorate schedules import ADDRESS_OF_THE_DATABASE`, and leave it out of INSTALLED_APPS",
-    "django_celery_results": "the cluster keeps the results: leave it out of INSTALLED_APPS",
+    "django_celery_beat": (
+        "the cluster stores the schedules. Import the existing ones with `quorate schedules "
+        "import ADDRESS_OF_THE_DATABASE`, and remove the app from INSTALLED_APPS"
+    ),
+    "django_celery_results": "the cluster stores the results. Remove the app from INSTALLED_APPS",
 }
 HINTS = {
-    "celery.contrib": "; tests can take task_always_eager=True, or quorate.testing.local_node",
+    "celery.contrib": "; tests can use task_always_eager=True or quorate.testing.local_node",
 }
 
 
 class _Instead(MetaPathFinder, Loader):
-    """Gives the module of the same name here; of kombu, what settings take from it."""
+    """Resolves imports of the package `name` to the modules of the package `own`."""
 
     def __init__(self, name: str, own: str) -> None:
         self._name, self._own = name, own
@@ -51,19 +55,19 @@ class _Instead(MetaPathFinder, Loader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """It has run. What says where it belongs is put right again."""
+        """Restores the module's own `__spec__`. The module has been executed already."""
         assert module.__spec__ is not None
         module.__spec__ = self._specs.pop(module.__spec__.name)
 
 
 class _Gone(MetaPathFinder):
-    """Says what to do in place of an error from deep inside of them."""
+    """Refuses to import the apps in GONE, which would otherwise fail with an obscure error."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if name in GONE:
-            raise ImportError(f"{name} has no use here: {GONE[name]}", name=name)
+            raise ImportError(f"{name} is not supported: {GONE[name]}", name=name)
         return None
 
 

@@ -1,4 +1,4 @@
-"""`rate_limit`: in Celery one of each worker, here one of the whole cluster."""
+"""Stores each task's `rate_limit`. It applies to the whole cluster, and not to each worker."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ logger = logging.getLogger("quorate.celery")
 
 
 def rate_text(rate: Any) -> str | None:
-    """`10/m` as it is; a number is for each second; None and 0: no limit."""
+    """Returns a rate such as `10/m`. A number is per second, and None or 0 means no limit."""
     if not rate:
         return None
     return str(rate) if "/" in str(rate) else f"{rate}/s"
 
 
 async def store(app: Celery) -> None:
-    """Brings the limits of all tasks to the cluster, and says once that they mean more there."""
+    """Stores the rate limits in the cluster, and warns that all workers share them."""
     if app.conf.worker_disable_rate_limits:
         return
     wanted = {
@@ -35,10 +35,11 @@ async def store(app: Celery) -> None:
             await names.change(name, rate=rate)
             stored.append(f"{name} ({rate})")
         except QuorateError as error:
-            told = (
-                "the rate_limit of %s is not stored: %s. `quorate tasks limit %s --rate %s` does it"
+            text = (
+                "the rate_limit of %s could not be stored: %s. Set it with `quorate "
+                "tasks limit %s --rate %s`"
             )
-            logger.error(told, name, error, name, rate)
+            logger.error(text, name, error, name, rate)
     if stored:
-        told = ", ".join(stored)
-        logger.warning("rate_limit counts for all workers together, not for each: %s", told)
+        text = ", ".join(stored)
+        logger.warning("rate_limit counts for all workers together, not for each: %s", text)

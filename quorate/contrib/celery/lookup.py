@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from .app import Celery
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 1.0
-SEARCHES_MAX = 16  # So many results of a group are polled by tag at a time.
+SEARCHES_MAX = 16  # The most results of a group that are polled by tag at a time.
 
 
 class Patience:

@@ -1,5 +1,5 @@
-"""`on_failure` and `task_failure` for tasks that cannot tell their end themselves, as their process
-has died, or was killed at its time limit."""
+"""Calls `on_failure` and sends `task_failure` for tasks that cannot do so themselves, because their
+process has died or was killed at the time limit."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ logger = logging.getLogger("quorate.celery")
 
 
 class Losses(Watcher):
-    """For workers whose tasks run in processes."""
+    """Watches for failed jobs in the main process of a worker that has a process pool."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
 
     def failed(self, context: Context, error_type: str, message: str, outcome: Ended) -> None:
-        """Receivers may wait, so they have a thread. What a task has raised it has told itself."""
+        """Reports a crash or a timeout in a new thread, because receivers may block."""
         task = self._app.tasks.get(context.name)
         if task is not None and outcome == "failed" and error_type in (TIMEOUT, *LOST):
             error = exception_of(error_type, message)
-            Thread(target=self._tell, args=(task, context, error), daemon=True).start()
+            Thread(target=self._report, args=(task, context, error), daemon=True).start()
 
-    def _tell(self, task: Task, context: Context, error: BaseException) -> None:
+    def _report(self, task: Task, context: Context, error: BaseException) -> None:
         try:
             client, thread = self._app.scheduler.sync_parts()
             payload: Any = thread.call(client.jobs.get(context.job_id)).payload
@@ -46,12 +46,14 @@ class Losses(Watcher):
                 tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
         except Exception:
             logger.exception(
-                "%s: nobody was told that job %s has failed", task.name, context.job_id
+                "%s: on_failure and task_failure could not be called for job %s",
+                task.name,
+                context.job_id,
             )
 
 
 def are_heard(app: Celery) -> bool:
-    """Whether somebody wants to know."""
+    """Returns whether any task overrides `on_failure`, or `task_failure` has a receiver."""
     from .app.task import Task
 
     hooks = (type(task).on_failure for task in app.tasks.values())

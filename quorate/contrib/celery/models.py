@@ -1,5 +1,5 @@
-"""`@app.task(pydantic=True)`: arguments that are annotated with a model become one, and a model
-that is returned becomes a dict."""
+"""Implements `@app.task(pydantic=True)`. Arguments that are annotated with a model are validated
+into that model, and a returned model is converted to a dict."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OPTIONS = frozenset({"pydantic", "pydantic_strict", "pydantic_context", "pydanti
 
 
 def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
-    """The function, called with models."""
+    """Wraps the function so that it receives and may return Pydantic models."""
     signature = header_of(function)
     how = {"strict": options.get("pydantic_strict"), "context": options.get("pydantic_context")}
     dump = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}

@@ -1,4 +1,4 @@
-"""`update_state`: the state and its `meta`, as the progress of a job carries them."""
+"""Implements `update_state` by storing the state and its `meta` in the job's progress."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ logger = logging.getLogger("quorate.celery")
 
 
 def tell(sender: WorkerSender, state: str, meta: Any) -> None:
-    """A state that is too large for the progress of a job goes into a record of its own."""
+    """Reports a state. A state that is too large for the progress is stored in a record."""
     fields = state_of(state, meta)
     text = msgspec.json.encode(fields).decode()
     if len(text) > PROGRESS_CHARS_MAX:
@@ -33,7 +33,7 @@ def tell(sender: WorkerSender, state: str, meta: Any) -> None:
 
 
 def _fraction(meta: Any) -> float | None:
-    """For the dashboard: most programs count `current` of `total`."""
+    """Returns the progress for the dashboard, if `meta` has `total` and `current` or `done`."""
     if isinstance(meta, dict):
         current, total = meta.get("current", meta.get("done")), meta.get("total")
         if isinstance(current, (int, float)) and isinstance(total, (int, float)) and total > 0:

@@ -1,4 +1,4 @@
-"""The tasks of an application, and `shared_task`, whose tasks belong to whichever is there."""
+"""The task registry of an application, and `shared_task`, whose tasks join every application."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ IGNORED = frozenset({"compression"})  # the cluster compresses what it stores
 
 
 class TaskRegistry(dict[str, Any]):
-    """By name."""
+    """The tasks of an application, by name."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._shared = 0  # so many of them are here
+        self._shared = 0  # The number of shared tasks that have been added.
         self._plain: list[Any] = []  # tasks to which the settings have not been applied
 
     def __missing__(self, name: str) -> Any:
@@ -40,7 +40,7 @@ class TaskRegistry(dict[str, Any]):
         self[task.name] = task
 
     def complete(self, app: Celery, shared: Shared) -> None:
-        """With what was declared since the last time."""
+        """Adds the shared tasks that are new, and applies `task_annotations` to all new tasks."""
         while self._shared < len(shared):
             function, options = shared[self._shared]
             self._shared += 1
@@ -53,10 +53,10 @@ class TaskRegistry(dict[str, Any]):
 
 
 def _annotations(app: Celery, task: Any) -> list[tuple[str, Any]]:
-    """What `task_annotations` says of a task: first of all tasks, then of this one."""
-    said = app.conf.task_annotations or ()
+    """Returns a task's attributes from `task_annotations`. Later pairs override earlier ones."""
+    configured = app.conf.task_annotations or ()
     found: list[tuple[str, Any]] = []
-    for each in said if isinstance(said, (list, tuple)) else (said,):
+    for each in configured if isinstance(configured, (list, tuple)) else (configured,):
         if isinstance(each, Mapping):
             for key in ("*", task.name):
                 found += (each.get(key) or {}).items()
@@ -66,13 +66,15 @@ def _annotations(app: Celery, task: Any) -> list[tuple[str, Any]]:
 
 
 def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
-    """A task that is named as its function, or the one that has that name."""
+    """Creates and registers a task. If its name is taken, returns the existing task."""
     given = dict(options)
     name = given.pop("name", None) or app.gen_task_name(function.__name__, function.__module__)
     if name in app._tasks:
         known = app._tasks[name]
         if getattr(known, "__wrapped__", function).__qualname__ != function.__qualname__:
-            logger.warning("two tasks are named %s: the first one counts; give one a name=", name)
+            logger.warning(
+                "two tasks are named %s, and only the first is used. Give one of them a name=", name
+            )
         return known
     _check(name, given)
     base = given.pop("base", None) or app.Task
@@ -99,9 +101,9 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
 
 
 def _check(name: str, options: Mapping[str, Any]) -> None:
-    """Raises ImproperlyConfigured. Names that Celery does not know either become attributes."""
+    """Raises ImproperlyConfigured for unsupported options. Unknown options are allowed."""
     for option in (options.keys() & INSTEAD.keys()) - IGNORED:
-        raise ImproperlyConfigured(f"task {name}: {option}=: {INSTEAD[option]}")
+        raise ImproperlyConfigured(f"task {name}: {option}= is not supported: {INSTEAD[option]}")
     if options.get("serializer", "json") != "json":
         raise ImproperlyConfigured(
             f"task {name}: serializer= is not supported for a single task. Remove it, and set "
@@ -111,11 +113,11 @@ def _check(name: str, options: Mapping[str, Any]) -> None:
         if options[option] is False:
             raise ImproperlyConfigured(f"task {name}: {option}=False: {ACKED}")
     if unused := sorted(options.keys() & UNUSED):
-        logger.info("task %s: no use here for %s", name, ", ".join(unused))
+        logger.info("task %s: these options are ignored: %s", name, ", ".join(unused))
 
 
 class SharedTask:
-    """Stands for the task of the current application. All else is asked of that."""
+    """A proxy for the task of this name in the current application."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         self.__dict__.update(
@@ -139,7 +141,7 @@ class SharedTask:
         return getattr(self._task(), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Also for tests that replace a method with a mock, which the task itself then calls."""
+        """Sets the attribute on the real task, so that the task also calls a test's mock."""
         setattr(self._task(), name, value)
 
     def __delattr__(self, name: str) -> None:
@@ -159,7 +161,7 @@ class SharedTask:
 
 
 def shared_task(*args: Any, **options: Any) -> Any:
-    """`@shared_task`: for modules that do not know the application."""
+    """Declares a task without importing the application. Takes the options of `app.task`."""
 
     def make(function: Callable[..., Any]) -> SharedTask:
         SHARED.append((function, options))

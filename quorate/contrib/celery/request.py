@@ -1,4 +1,4 @@
-"""What a job carries for a task, and `self.request`: the same as its function sees it."""
+"""The payload of a task's job (`Message`), and the task's view of it (`self.request`)."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Message(msgspec.Struct, omit_defaults=True, kw_only=True, forbid_unknown_f
 
 
 class Request:
-    """One run of a task. What nobody has said is None, as in Celery."""
+    """The context of one run of a task. As in Celery, an attribute that is not set is None."""
 
     def __init__(self, **known: Any) -> None:
         self.id: str | None = None
@@ -102,9 +102,9 @@ class Request:
         self.hostname: str | None = None
         self.callbacks: Any = None
         self.chain: Any = None
-        self.is_entered = False  # its function has been called
-        self.wanted_retry: Exception | None = None  # by `retry(throw=False)`
-        self.said_state: tuple[str, Any] | None = None  # by `update_state`
+        self.is_entered = False  # The task function has been called.
+        self.wanted_retry: Exception | None = None  # Set by `retry(throw=False)`.
+        self.said_state: tuple[str, Any] | None = None  # Set by `update_state`.
         self.replaced_task_nesting = 0
         self.is_replaced = False  # Another job has taken over the task id.
         self.outcome: Any = None  # In a worker, the Outcome that the hooks are being called for.
@@ -140,7 +140,7 @@ _running: ContextVar[tuple[tuple[Task, Request], ...]] = ContextVar("celery_runn
 
 @contextmanager
 def running(task: Task, request: Request) -> Iterator[Request]:
-    """For what happens inside, `task` is the current one."""
+    """Makes `task` and `request` the current ones inside the block."""
     token = _running.set((*_running.get(), (task, request)))
     try:
         yield request
@@ -149,7 +149,7 @@ def running(task: Task, request: Request) -> Iterator[Request]:
 
 
 def request_of(task: Task) -> Request:
-    """Of the innermost run of this task."""
+    """Returns the request of the task's innermost run, or an empty request."""
     for known, request in reversed(_running.get()):
         if known is task:
             return request
@@ -165,6 +165,6 @@ def ending(task_id: str) -> Request | None:
 
 
 def current() -> tuple[Task, Request] | None:
-    """The task that runs here."""
+    """Returns the task that is running in this context, and its request."""
     stack = _running.get()
     return stack[-1] if stack else None

@@ -23,7 +23,7 @@ logger = logging.getLogger("quorate.celery")
 
 
 class ResultBase:
-    """What results of one task and of several have in common."""
+    """The base class of single results and result sets."""
 
     parent: Any = None
     id: str
@@ -114,14 +114,14 @@ class AsyncResult(ResultBase):
 
     @property
     def state(self) -> str:
-        """PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED, or what the task says of itself."""
+        """PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED, or the task's custom state."""
         return self._seen().state
 
     status = state
 
     @property
     def result(self) -> Any:
-        """What the task returned or raised, or the `meta` of a state that it has said."""
+        """The task's return value or exception, or the `meta` of its custom state."""
         return self._seen().value()
 
     info = result
@@ -137,7 +137,7 @@ class AsyncResult(ResultBase):
 
     @property
     def traceback(self) -> str | None:
-        """Where the task failed, as far as the log of its job tells."""
+        """The traceback of a failed task, taken from the log of its job."""
         text: str | None = self._lookup.traceback()
         return text
 
@@ -164,9 +164,11 @@ class AsyncResult(ResultBase):
         callback: Callable[[str, Any], Any] | None = None,
         **more: Any,
     ) -> Any:
-        """Waits for the end, and gives what the task returned. Raises what it raised, unless
-        `propagate` is false; TimeoutError after `timeout` seconds. What else Celery takes here
-        says how to ask its store."""
+        """Waits for the task to finish and returns its result.
+
+        Raises the task's exception unless `propagate` is false, and TimeoutError after `timeout`
+        seconds. Celery's other arguments, which control polling, are ignored.
+        """
         if self.ignored:
             return None
         seen: Seen | None = self._lookup.end(timeout)
@@ -182,7 +184,7 @@ class AsyncResult(ResultBase):
     wait = get
 
     def maybe_throw(self, propagate: bool = True, callback: Any = None) -> Any:
-        """What the task returned, if it has; raises what it raised."""
+        """Raises the task's exception if it has failed, or returns its current result."""
         seen = self._seen()
         if propagate and seen.state in states.PROPAGATE_STATES:
             raise seen.value()
@@ -198,7 +200,7 @@ class AsyncResult(ResultBase):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """The task does not begin any more. One that runs is stopped with `terminate`."""
+        """Keeps the task from starting or retrying. `terminate` also stops a running task."""
         self._lookup.revoke(terminate=terminate)
 
     def forget(self) -> None:
@@ -211,14 +213,14 @@ class AsyncResult(ResultBase):
         return self.children[-1].get_leaf() if self.children else self.get()
 
     def collect(self, **options: Any) -> Iterator[tuple[Any, Any]]:
-        """This result with its value, then those of the tasks after it."""
+        """Yields this result with its value, and then the results of the later steps."""
         yield self, self.get(**options)
         for child in self.children:
             yield from child.collect(**options)
 
 
 class ResultSet(ResultBase):
-    """Several results, in an order."""
+    """An ordered collection of results."""
 
     def __init__(self, results: Iterable[Any], app: Celery | None = None, **more: Any) -> None:
         self.results: list[Any] = list(results)
@@ -278,7 +280,7 @@ class ResultSet(ResultBase):
         callback: Any = None,
         **more: Any,
     ) -> list[Any]:
-        """What each task returned, in the order in which they were sent."""
+        """Waits for all tasks and returns their results, in the order of the set."""
         from .lookup import Patience, wait_for_all
 
         patience, values = Patience(timeout), []
@@ -296,7 +298,7 @@ class ResultSet(ResultBase):
     join_native = get
 
     def _single(self) -> Iterator[Any]:
-        """Those that are somewhere in it and come from the cluster."""
+        """Yields the results at any depth that have to be fetched from the cluster."""
         for each in self.results:
             if isinstance(each, ResultSet):
                 yield from each._single()
@@ -362,7 +364,7 @@ class GroupResult(ResultSet):
 
 
 class EagerResult(AsyncResult):
-    """Of a task that has run where it was called."""
+    """The result of a task that has run eagerly in the calling process."""
 
     def __init__(
         self,
@@ -423,12 +425,12 @@ class EagerResult(AsyncResult):
 
 @contextmanager
 def allow_join_result() -> Iterator[None]:
-    """A task may always wait for others here."""
+    """Does nothing, because a task may always wait for other tasks."""
     yield
 
 
 def result_from_tuple(value: Sequence[Any], app: Celery | None = None) -> Any:
-    """What `as_tuple` gave."""
+    """Rebuilds a result from the value of its `as_tuple()`."""
     (result_id, parent), members = value
     before = result_from_tuple(parent, app) if parent else None
     if members is None:

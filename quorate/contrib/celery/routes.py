@@ -1,4 +1,4 @@
-"""Which queue a task goes to, and how urgent it is there."""
+"""Determines the queue and the priority of a task's job."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STEPS_AFTER_DEFAULT = 6  # job priorities from 5 to 10
 
 
 def route_of(app: Celery, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Route:
-    """What `task_routes` says of a task: the first that fits. Raises ImproperlyConfigured."""
+    """Returns the first matching route of `task_routes`. Raises ImproperlyConfigured."""
     for router in _routers(app.conf.task_routes):
         route = router(name, args, kwargs, options, app.tasks.get(name))
         if route:
@@ -32,8 +32,8 @@ def route_of(app: Celery, name: str, args: Any, kwargs: Any, options: Mapping[st
 def _checked(route: Route, name: str) -> Route:
     if "queue" not in route and (route.keys() & {"exchange", "routing_key"}):
         raise ImproperlyConfigured(
-            f"task_routes names an exchange or a routing key for {name}: there are queues only, so "
-            "write {'queue': 'mail'}"
+            f"task_routes names an exchange or a routing key for {name}, but only queues "
+            "are supported. Write {'queue': 'mail'}"
         )
     return route
 
@@ -64,19 +64,19 @@ def _called(router: Callable[..., Any]) -> Callable[..., Any]:
 def _by_pattern(pairs: Iterable[tuple[Any, Any]]) -> Callable[..., Any]:
     table = [(_pattern(key), route) for key, route in pairs]
 
-    def look(name: str, *more: Any) -> Any:
+    def route_for(name: str, *more: Any) -> Any:
         return next((route for pattern, route in table if pattern.match(name)), None)
 
-    return look
+    return route_for
 
 
 def _pattern(key: Any) -> re.Pattern[str]:
-    """A name, a glob like `mail.*`, or a compiled expression."""
+    """Compiles a task name or a glob such as `mail.*`. A compiled pattern is kept."""
     return key if isinstance(key, re.Pattern) else re.compile(translate(key))
 
 
 def queue_name(queue: Any) -> str | None:
-    """Also of an object of kombu's."""
+    """Returns the name of a queue that is given as a string or as a kombu `Queue`."""
     return None if queue is None else str(getattr(queue, "name", queue))
 
 

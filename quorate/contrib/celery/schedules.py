@@ -1,4 +1,4 @@
-"""`crontab(...)` and intervals, as `beat_schedule` has them, in the words of the cluster."""
+"""Celery's schedule classes, and their translation into the options of cluster schedules."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .utils.time import remaining
 
 Field = str | int | Iterable[int]
 _NAME = re.compile(r"[a-z]{3,}", re.IGNORECASE)
-ROUND = "2000-01-01T00:00:00Z"  # from here intervals that are `relative` are counted
+ROUND = "2000-01-01T00:00:00Z"  # The origin of intervals that are `relative`.
 
 
 def _text(value: Field) -> str:
@@ -68,7 +68,7 @@ class BaseSchedule:
 
 
 class crontab:
-    """At the times that fit all five fields, in the time zone of the application."""
+    """Runs at the times that match all five fields, in the application's time zone."""
 
     def __init__(
         self,
@@ -80,19 +80,21 @@ class crontab:
         **more: Any,
     ) -> None:
         if strange := more.keys() - {"app"}:
-            raise ImproperlyConfigured(f"crontab takes no {', '.join(sorted(strange))} here")
+            raise ImproperlyConfigured(
+                f"crontab does not support the argument {', '.join(sorted(strange))}. Remove it"
+            )
         fields = map(_text, (minute, hour, day_of_month, month_of_year, day_of_week))
         self.fields = tuple(fields)
 
     @classmethod
     def from_string(cls, text: str) -> crontab:
-        """Of a line of five fields."""
+        """Parses a cron expression with five fields."""
         minute, hour, day, month, weekday = text.split()
         return cls(minute, hour, weekday, day, month)
 
     @property
     def line(self) -> str:
-        """As cron has it. There one of two given days is enough, and the plus asks for both."""
+        """The cron expression. Celery requires both day fields to match, which `+` expresses."""
         minute, hour, day, month, weekday = self.fields
         both = "+" if weekday[0] != "*" and day[0] != "*" else ""
         return f"{minute} {hour} {day} {month} {both}{weekday}"
@@ -108,7 +110,7 @@ class crontab:
 
 
 class schedule(BaseSchedule):
-    """Every so many seconds."""
+    """Runs at a fixed interval."""
 
     def __init__(
         self, run_every: float | timedelta, relative: bool = False, nowfun: Any = None, **more: Any
@@ -135,17 +137,17 @@ class schedule(BaseSchedule):
 
 
 class solar:
-    """Refused: no node knows where the sun stands."""
+    """Not supported. Creating a solar schedule raises ImproperlyConfigured."""
 
     def __init__(self, *args: Any, **more: Any) -> NoReturn:
         raise ImproperlyConfigured(
-            "solar: the cluster has no schedules by the sun. Let a task run once a day with "
-            "crontab(hour=0, minute=0), and submit the other one from there with eta="
+            "solar schedules are not supported. Run a task once a day with "
+            "crontab(hour=0, minute=0), and let it send the other task with eta="
         )
 
 
 def maybe_schedule(value: Any, relative: bool = False, app: Any = None) -> Any:
-    """A number or a timedelta as a `schedule`."""
+    """Converts a number of seconds or a timedelta to a `schedule`."""
     if isinstance(value, (int, float, timedelta)):
         return schedule(value, relative)
     return value
@@ -166,8 +168,8 @@ def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> di
         return {"every": value.seconds, **({"anchor": ROUND} if value.relative else {})}
     if not isinstance(value, crontab):
         raise ImproperlyConfigured(
-            f"{value!r} is no schedule: write crontab(...) of quorate.celery.schedules, a "
-            "timedelta or a number of seconds"
+            f"{value!r} is not a schedule: use crontab(...) from "
+            "quorate.celery.schedules, a timedelta or a number of seconds"
         )
     if hasattr(value, "is_due") or hasattr(value, "remaining_estimate"):
         raise ImproperlyConfigured(
@@ -176,7 +178,7 @@ def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> di
         )
     if timezone is None:
         raise ImproperlyConfigured(
-            "enable_utc=False: say where the clock stands that a crontab goes by, such as "
+            "with enable_utc=False, a crontab needs a time zone. Set one, such as "
             "timezone='Europe/Berlin'"
         )
     timing: dict[str, Any] = {"schedule": value.line, "timezone": timezone}

@@ -1,12 +1,12 @@
-"""Arguments and results as JSON that brings back what was put in.
+"""Encodes arguments and results as JSON, and preserves the types that Celery preserves.
 
-Celery's JSON knows dates, times, UUIDs, decimals and bytes, and a task gets them as they were. Here
-these are objects with `__type__` and `__value__`. So is a mapping with a key that begins with a
-dollar sign: in the steps of workflows nodes take such an object for a reference.
+Dates, times, UUIDs, decimals and bytes become objects with `__type__` and `__value__`. So does a
+mapping with a key that starts with a dollar sign, because nodes would read it as a reference in the
+step of a workflow.
 
 An application may name a serializer that it has registered with kombu. Then every value that JSON
-would not bring back exactly goes through that serializer. The receiver uses only the serializer of
-its own settings, so a sender cannot choose another one.
+would change goes through that serializer. The receiver uses only the serializer of its own
+settings, so a sender cannot choose another one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _READ: dict[str, Callable[[Any], Any]] = {
 
 
 def encode(value: Any) -> Any:
-    """Plain values for JSON. EncodeError for what has no such form."""
+    """Converts a value to plain JSON values. Raises EncodeError if that is impossible."""
     if type(value) in PLAIN:
         return value
     if type(value) is dict and not value:  # Most parts of a message are empty.
@@ -131,14 +131,14 @@ def _mapping(value: Mapping[Any, Any], convert: Callable[[Any], Any]) -> Any:
 
 
 def _key(name: Any) -> str:
-    """As JSON has it everywhere: numbers become texts."""
+    """Converts a dict key to a string, as the `json` module does."""
     if isinstance(name, str):
         return name
     if name is None or isinstance(name, bool):
         return {None: "null", True: "true", False: "false"}[name]
     if isinstance(name, (int, float)):
         return str(name)
-    raise EncodeError(f"keys in JSON are texts, not {type(name).__name__}: {name!r}")
+    raise EncodeError(f"JSON keys must be strings, not {type(name).__name__}: {name!r}")
 
 
 def _tagged(value: Any) -> Any:
@@ -155,15 +155,16 @@ def _tagged(value: Any) -> Any:
             return {TYPE: "bytes", VALUE: base64.b64encode(value).decode()}
     if callable(own := getattr(value, "__json__", None)):
         return _as_json(own())
-    if type(value).__module__ == "django.utils.functional":  # a text that is translated later
+    if type(value).__module__ == "django.utils.functional":  # A lazily translated string.
         return str(value)
     raise EncodeError(
-        f"Object of type {type(value).__name__} is not JSON serializable: give its id, or a dict"
+        f"Object of type {type(value).__name__} is not JSON serializable: pass its id or "
+        "a dict instead"
     )
 
 
 def decode(value: Any) -> Any:
-    """What was given to `encode`; tuples come back as lists."""
+    """Reverses `encode`. Tuples come back as lists."""
     if isinstance(value, list):
         return [decode(each) for each in value]
     if not isinstance(value, dict):

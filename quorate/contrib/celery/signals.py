@@ -1,5 +1,5 @@
-"""Celery's signals, as far as this worker has such moments. Receivers are held weakly unless they
-are connected with `weak=False`, and get `signal`, `sender` and what the signal tells, by name."""
+"""Celery's signals. Receivers are held by weak references unless they are connected with
+`weak=False`. They get `signal`, `sender` and the signal's details as keyword arguments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .exceptions import ImproperlyConfigured
 
 logger = logging.getLogger("quorate.celery")
 Receiver = Callable[..., Any]
-Row = tuple[Any, Any, Callable[[], Receiver | None]]  # its id, whom it listens to, itself
+Row = tuple[Any, Any, Callable[[], Receiver | None]]  # dispatch_uid, sender filter, reference
 
 
 class Signal:
@@ -39,9 +39,9 @@ class Signal:
         dispatch_uid: Any = None,
         **more: Any,
     ) -> Any:
-        """As a call with a function, or as a decorator with or without parentheses."""
+        """Connects a receiver. Also works as a decorator, with or without parentheses."""
         if more:
-            raise TypeError(f"{self.name}.connect takes no {', '.join(more)}")
+            raise TypeError(f"{self.name}.connect does not support the argument {', '.join(more)}")
         if receiver is None:
             return lambda function: self.connect(
                 function, sender=sender, weak=weak, dispatch_uid=dispatch_uid
@@ -53,22 +53,22 @@ class Signal:
     def disconnect(
         self, receiver: Any = None, sender: Any = None, dispatch_uid: Any = None
     ) -> bool:
-        """Whether it was connected."""
+        """Disconnects a receiver, and returns whether it was connected."""
         before = self._receivers
         self._receivers = [
             row for row in before if not _is_row(row, receiver, sender, dispatch_uid)
         ]
         return len(self._receivers) < len(before)
 
-    def send(self, sender: Any, **told: Any) -> list[tuple[Receiver, Any]]:
-        """Calls each receiver. What one raises is logged, and given back in place of its answer."""
+    def send(self, sender: Any, **details: Any) -> list[tuple[Receiver, Any]]:
+        """Calls each receiver. An exception is logged, and returned as that receiver's response."""
         answers: list[tuple[Receiver, Any]] = []
         for _, wanted, get in [*self._receivers]:
             receiver = get()
             if receiver is None or not _fits(wanted, sender):
                 continue
             try:
-                answer = receiver(signal=self, sender=sender, **told)
+                answer = receiver(signal=self, sender=sender, **details)
             except Exception as error:
                 logger.exception("the receiver %r of %s failed", receiver, self.name)
                 answer = error
@@ -77,7 +77,7 @@ class Signal:
 
 
 def _fits(wanted: Any, sender: Any) -> bool:
-    """A task may be named by its name, too."""
+    """Returns whether a sender matches a receiver's filter. A task also matches its name."""
     if wanted is None or wanted == sender:
         return True
     name = getattr(sender, "name", None)
@@ -98,14 +98,14 @@ def _held(receiver: Receiver, weak: bool) -> Callable[[], Receiver | None]:
 
 
 class _Missing(Signal):
-    """A moment that does not come here: connecting to it would wait for ever."""
+    """A signal that is never sent. Connecting to it raises an error with the alternative."""
 
     def __init__(self, name: str, instead: str) -> None:
         super().__init__(name)
         self._instead = instead
 
     def connect(self, *args: Any, **more: Any) -> Any:
-        raise ImproperlyConfigured(f"there is no signal {self.name} here: {self._instead}")
+        raise ImproperlyConfigured(f"the signal {self.name} is not supported: {self._instead}")
 
 
 before_task_publish = Signal("before_task_publish")
@@ -129,14 +129,16 @@ setup_logging = Signal("setup_logging")
 after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")
 
-_EVENTS = "the cluster tells it, as events of jobs (GET /v1/jobs/{id}/events) and metrics"
+_EVENTS = "use the job's events (GET /v1/jobs/{id}/events) or the cluster's metrics"
 task_rejected = _Missing("task_rejected", _EVENTS)
-task_unknown = _Missing("task_unknown", "such jobs fail with `unknown_task`; an alert can tell you")
+task_unknown = _Missing(
+    "task_unknown", "such jobs fail with `unknown_task`, for which you can set an alert"
+)
 task_internal_error = _Missing("task_internal_error", "use task_failure")
 worker_shutting_down = _Missing("worker_shutting_down", "use worker_shutdown")
 worker_before_create_process = _Missing(
     "worker_before_create_process", "use worker_process_init, in the new process"
 )
 beat_embedded_init = _Missing("beat_embedded_init", "use beat_init")
-heartbeat_sent = _Missing("heartbeat_sent", "`quorate workers list` shows who is there")
+heartbeat_sent = _Missing("heartbeat_sent", "`quorate workers list` shows the connected workers")
 eventlet_pool_started = _Missing("eventlet_pool_started", "use worker_process_init")

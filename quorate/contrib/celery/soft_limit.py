@@ -1,7 +1,7 @@
-"""Ends a function after its soft time limit by an exception that it may catch.
+"""Enforces a soft time limit by raising an exception that the task may catch.
 
-In the main thread, as in a process of the pool, a signal does it, which also ends a wait. In other
-threads Python raises it at the next step of the function.
+In the main thread, as in a pool process, a signal raises the exception and also interrupts a
+blocking call. In other threads, the exception is raised at the next Python instruction.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .exceptions import SoftTimeLimitExceeded
 
 
 def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
-    """What the function returns. It gets SoftTimeLimitExceeded when its time is over."""
+    """Calls the function, and raises SoftTimeLimitExceeded inside it after `seconds`."""
     if not seconds:
         return function()
     if threading.current_thread() is threading.main_thread() and hasattr(signal, "setitimer"):

@@ -1,4 +1,4 @@
-"""How far a task has come, in Celery's words, and what a job of the cluster is called in them."""
+"""Celery's task states, and the state that corresponds to each final job status."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EXCEPTION_STATES = frozenset({RETRY, FAILURE, REVOKED})
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 ALL_STATES = READY_STATES | UNREADY_STATES
 
-EXPIRED = "expired"  # as nodes call a job that nobody has started in time
+EXPIRED = "expired"  # The error type of a job that did not start in time.
 OF_STATUS = {
     "completed": SUCCESS,
     "failed": FAILURE,

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate.celery")
 
-NO_LIMIT_SECONDS = NO_TIMEOUT_SECONDS  # Celery ends no task that names no time limit
+NO_LIMIT_SECONDS = NO_TIMEOUT_SECONDS  # Celery has no default time limit.
 EXPIRY_MARGIN = timedelta(milliseconds=500)
-LOSSES_MAX = 3  # of workers, for a task with `acks_late`
-# What may be said of a job and has no counterpart in Celery.
+LOSSES_MAX = 3  # How often a task with `acks_late` runs again after its worker is lost.
+# Quorate's own job options, which `apply_async` accepts in addition to Celery's.
 OWN = frozenset(
     {
         *("key", "key_ttl", "on_conflict", "tags", "keys", "costs", "locks", "resources"),
@@ -42,7 +42,7 @@ KNOWN = frozenset(
 )
 # The task finds these in `request.properties`.
 PROPERTIES = frozenset({"app_id", "user_id", "message_id", "correlation_id"})
-# They belong to a broker: the client connects, repeats and packs by itself.
+# These options configure the broker or the transport, and are ignored.
 UNUSED = frozenset(
     {
         *("retry", "retry_policy", "connection", "producer", "publisher", "compression"),
@@ -52,7 +52,7 @@ UNUSED = frozenset(
     }
 )
 
-_told: set[str] = set()
+_logged_options: set[str] = set()
 
 
 def request_of(
@@ -156,16 +156,23 @@ def _dumped(value: Any) -> Any:
 
 def _check(name: str, options: dict[str, Any]) -> None:
     if options.get("serializer") not in (None, "json"):
-        raise ValueError(f"{name}: serializer={options['serializer']!r}: tasks are sent as JSON")
+        raise ValueError(
+            f"{name}: serializer={options['serializer']!r} is not supported, because tasks "
+            "are sent as JSON. Remove the option"
+        )
     if (options.keys() & {"exchange", "routing_key"}) and not options.get("queue"):
-        raise TypeError(f"{name}: there are no exchanges and routing keys: name a queue=")
-    for option in sorted(UNUSED & options.keys() - _told):
-        _told.add(option)
-        logger.info("%s: %s= has no use here: there is no broker", name, option)
+        raise TypeError(
+            f"{name}: exchanges and routing keys are not supported. Name the queue with queue="
+        )
+    for option in sorted(UNUSED & options.keys() - _logged_options):
+        _logged_options.add(option)
+        logger.info("%s: %s= is ignored, because there is no broker", name, option)
     strange = options.keys() - KNOWN - OWN - UNUSED - PROPERTIES
     strange -= {"serializer", "exchange", "routing_key"}
     if strange:
-        raise TypeError(f"{name}: apply_async knows no option {', '.join(sorted(strange))}")
+        raise TypeError(
+            f"{name}: apply_async does not support the option {', '.join(sorted(strange))}"
+        )
 
 
 def _seconds(value: float | timedelta) -> float:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .app import Celery
     from .app.task import Task
 
-WARM_SECONDS = 86_400.0  # Celery's worker lets tasks end, however long they take
+WARM_SECONDS = 86_400.0  # Like Celery, let running tasks finish at shutdown.
 
 
 class CeleryScheduler(Scheduler):
@@ -64,7 +64,8 @@ class CeleryScheduler(Scheduler):
 
 
 def equip(app: Celery, module: str) -> Scheduler:
-    """The application's Scheduler with everything in it. `module`: where processes find it."""
+    """Adds the tasks, schedules and hooks to the application's Scheduler, and returns it. `module`
+    is where pool processes import the application from."""
     scheduler = app.scheduler
     if not isinstance(scheduler, CeleryScheduler):
         raise ImproperlyConfigured(
@@ -79,7 +80,8 @@ def equip(app: Celery, module: str) -> Scheduler:
     scheduler._load_tasks()
     if app.conf.task_always_eager:
         raise ImproperlyConfigured(
-            "task_always_eager: tasks run where they are called, so there is nothing for a worker"
+            "task_always_eager is set, so tasks run in the process that sends them and a "
+            "worker would get none. Unset it for the worker"
         )
     scheduler.schedules += beat.specs_of(app)
     scheduler.worker_defaults = defaults_of(app)
@@ -92,7 +94,7 @@ def equip(app: Celery, module: str) -> Scheduler:
 
 
 def place_of(app: Celery) -> tuple[str, str]:
-    """The module that has the application, and its name there; empty if none does."""
+    """Returns the module and the variable that hold the application, or empty strings."""
     for name, module in [*sys.modules.items()]:
         for each, value in [*getattr(module, "__dict__", {}).items()]:
             if value is app:
@@ -113,7 +115,7 @@ def _add(scheduler: Scheduler, task: Task, module: str) -> None:
         task.name,
         **_options_of(task),
         max_retries=LOSSES_MAX if is_late else 0,
-        non_retryable=BaseException,  # a task says itself when it runs again
+        non_retryable=BaseException,  # Only `self.retry` causes a retry.
     )(run)
     made.repeats = {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_late else set()
     made.fallback_timeout = made.options["timeout"]
@@ -159,7 +161,7 @@ def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) ->
 
 
 class _Expected(logging.Filter):
-    """What a task `throws` is no error in the log of its worker, only in its result."""
+    """Logs the exceptions in a task's `throws` at level INFO, without a traceback."""
 
     def __init__(self, kinds: Any) -> None:
         super().__init__()
@@ -173,8 +175,8 @@ class _Expected(logging.Filter):
 
 
 def defaults_of(app: Celery) -> WorkerDefaults:
-    """What a worker takes where its flags say nothing: as with Celery one process for each core,
-    and all the time that running tasks need."""
+    """Returns the defaults for a worker's flags. As in Celery, there is one process for each core,
+    and running tasks may finish at shutdown."""
     conf, pool = app.conf, app.conf.worker_pool
     count = concurrency_of(app)
     has_processes = pool in (None, "prefork", "processes")
@@ -188,7 +190,7 @@ def defaults_of(app: Celery) -> WorkerDefaults:
 
 
 def queues_of(app: Celery) -> list[str]:
-    """Those that Celery's worker serves without -Q."""
+    """Returns the queues that Celery's worker serves without -Q."""
     named = app.conf.task_queues
     if not named:
         return [app.conf.task_default_queue]

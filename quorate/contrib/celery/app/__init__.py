@@ -1,7 +1,7 @@
-"""`Celery(...)`: an application with Celery's names, whose tasks are jobs of a cluster.
+"""The `Celery` application, whose tasks run as jobs in a Quorate cluster.
 
-It holds its tasks and settings; what it needs of Quorate is in `scheduler`, which `worker.py` fills
-when a worker loads the application.
+The application holds the tasks and settings. Its `scheduler` is the native Quorate application, to
+which `worker.py` adds the tasks when a worker starts.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ..signals import Signal
 from .task import Task as BaseTask
 from .task import retrying
 
-# What programs reach for and a cluster does not have.
+# Unsupported attributes of Celery's application, with the advice for the error message.
 INSTEAD = {
     **dict.fromkeys(
         (*("producer_or_acquire", "pool", "amqp"),),
@@ -42,7 +42,7 @@ INSTEAD = {
 
 
 class Celery:
-    """Tasks, settings and the cluster they go to, which QUORATE_NODES names."""
+    """A Celery application: its tasks and settings. QUORATE_NODES names its cluster."""
 
     def __init__(
         self,
@@ -91,14 +91,14 @@ class Celery:
         return _imported(self._task_cls)
 
     def set_current(self) -> None:
-        """From now on `shared_task` and `current_app` mean this one."""
+        """Makes this the application that `shared_task` and `current_app` refer to."""
         _Current.app = self
 
     set_default = set_current
 
     @cached_property
     def scheduler(self) -> Scheduler:
-        """What Quorate's own functions take: its client, its hooks, its tasks."""
+        """The native Quorate application, which has the client, the hooks and native tasks."""
         from ..worker import CeleryScheduler
 
         return CeleryScheduler(self)
@@ -113,8 +113,10 @@ class Celery:
     def config_from_object(
         self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
     ) -> None:
-        """A module, class or dict, or its name: `config_from_object("django.conf:settings",
-        namespace="CELERY")`."""
+        """Reads the settings from a module, class or dict, or from its import path.
+
+        Example: `config_from_object("django.conf:settings", namespace="CELERY")`.
+        """
         self.conf.read_from(obj, namespace or "")
         if force:
             len(self.conf)
@@ -125,7 +127,10 @@ class Celery:
         if module := os.environ.get(variable_name):
             self.config_from_object(module)
         elif not silent:
-            raise ImproperlyConfigured(f"the environment has no {variable_name}")
+            raise ImproperlyConfigured(
+                f"the environment variable {variable_name} is not set. Set it to the name of "
+                "the settings module"
+            )
 
     def _configured(self) -> None:
         self.on_after_configure.send(self, source=self.conf)
@@ -138,7 +143,7 @@ class Celery:
 
     @property
     def zone_name(self) -> str | None:
-        """None: that of this machine, which the cluster does not know."""
+        """The name of the time zone, or None if the machine's local time zone applies."""
         zone = self.conf.timezone
         return str(zone) if zone else "UTC" if self.conf.enable_utc else None
 
@@ -157,7 +162,7 @@ class Celery:
     # -- tasks -------------------------------------------------------------------------------------
 
     def task(self, *args: Any, **options: Any) -> Any:
-        """`@app.task` or `@app.task(bind=True, ...)`: a function as a task."""
+        """Declares a function as a task: `@app.task` or `@app.task(bind=True, ...)`."""
 
         def make(function: Callable[..., Any]) -> Any:
             return make_task(self, function, options)
@@ -165,11 +170,13 @@ class Celery:
         if len(args) == 1 and callable(args[0]):
             return make(args[0])
         if args:
-            raise TypeError("@app.task() takes options by name")
+            raise TypeError(
+                "@app.task() accepts only keyword arguments, as in @app.task(name='mail')"
+            )
         return make
 
     def register_task(self, task: Any, **options: Any) -> Any:
-        """For tasks written as classes."""
+        """Registers a task that is written as a class, and returns its instance."""
         task = task() if isinstance(task, type) else task
         task.name = task.name or self.gen_task_name(type(task).__name__, type(task).__module__)
         task._app = self
@@ -179,14 +186,14 @@ class Celery:
         return task
 
     def gen_task_name(self, name: str, module: str) -> str:
-        """The module and the name; in a script the name of the application."""
+        """Returns `module.name`. In a script, the application's name replaces `__main__`."""
         if module == "__main__" and self.main:
             module = self.main
         return f"{module}.{name}"
 
     @property
     def tasks(self) -> TaskRegistry:
-        """All that are known, by name."""
+        """All registered tasks by name, including shared tasks."""
         self._tasks.complete(self, SHARED)
         return self._tasks
 
@@ -200,8 +207,10 @@ class Celery:
     def autodiscover_tasks(
         self, packages: Any = None, related_name: str | None = "tasks", force: bool = False
     ) -> None:
-        """Imports the module `tasks` of each package, or of each application of Django, when a
-        worker starts; at once with `force`."""
+        """Imports the module `tasks` of each package, or of each installed Django app.
+
+        The import happens when a worker starts, or immediately with `force`.
+        """
         self._discoveries.append((packages, related_name))
         if force:
             self._discover()
@@ -214,7 +223,7 @@ class Celery:
                 _import_related(package, related_name)
 
     def finalize(self, auto: bool = False) -> None:
-        """Imports the modules that the settings name and those that were to be looked for."""
+        """Imports the task modules that the settings and `autodiscover_tasks` name, once."""
         if self._is_finalized:
             return
         self._is_finalized = True
@@ -234,7 +243,7 @@ class Celery:
         name: str | None = None,
         **options: Any,
     ) -> str:
-        """One more entry of `beat_schedule`; its key."""
+        """Adds an entry to `beat_schedule` and returns its key."""
         sig = signature(sig, app=self).clone(args, kwargs)
         key = name or repr(sig)
         entry = {"schedule": schedule, "task": sig.task, "args": sig.args, "kwargs": sig.kwargs}
@@ -245,7 +254,7 @@ class Celery:
     # -- sending -----------------------------------------------------------------------------------
 
     def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Sends a task by its name, which need not be known here."""
+        """Sends a task by name. The task does not have to be registered in this process."""
         from ..graph import send
 
         return send(Signature(name, args, kwargs, options, app=self))
@@ -260,7 +269,7 @@ class Celery:
         return GroupResult(id, results, app=self)
 
     def connection(self, *args: Any, **more: Any) -> Connection:
-        """For `with app.connection() as connection:` and `.ensure_connection()`."""
+        """Returns a stand-in for a broker connection, which supports `ensure_connection()`."""
         return Connection(self)
 
     connection_for_write = connection_for_read = connection
@@ -271,7 +280,7 @@ class Celery:
         return Control(self)
 
     def ignores(self, name: str, message: Message) -> bool:
-        """Whether nobody will see what the task returns."""
+        """Returns whether the result of this task call is ignored."""
         if message.ignore_result is not None:
             return message.ignore_result
         task = self.tasks.get(name)
@@ -282,14 +291,14 @@ class Celery:
         return bool(self.conf.task_track_started if own is None else own)
 
     def modules_of(self, name: str) -> list[str]:
-        """Where the exceptions of a task may be known."""
+        """Returns the modules in which to look up the exception classes of a task."""
         task = self.tasks.get(name)
         return [task.run.__module__] if task is not None else []
 
     # -- running -----------------------------------------------------------------------------------
 
     def worker_main(self, argv: list[str] | None = None) -> int:
-        """`worker` with these arguments, as Celery's command line has them."""
+        """Runs a worker with the arguments of Celery's command line, and returns its exit code."""
         return self.start(["worker", *([] if argv is None else argv[argv[:1] == ["worker"] :])])
 
     def start(self, argv: list[str] | None = None) -> int:
@@ -298,7 +307,7 @@ class Celery:
         return main(sys.argv[1:] if argv is None else argv, self)
 
     def close(self) -> None:
-        """Ends its connections."""
+        """Closes the connections to the cluster. They are reopened when they are needed."""
         self.scheduler.use_nodes(self.scheduler.nodes)
 
     def __enter__(self) -> Celery:
@@ -313,7 +322,7 @@ class _Current:
 
 
 def current_application() -> Celery:
-    """The one made last, or set as the default."""
+    """Returns the application that was created or set as current last."""
     return _Current.app or Celery("default")
 
 
@@ -345,8 +354,8 @@ def _django_packages() -> list[str]:
 
 
 def _import_views() -> None:
-    """Those of a project of Django: many declare tasks in modules that only their views import, and
-    Celery's worker comes across these while it runs the checks of Django."""
+    """Imports Django's URL configuration. Many projects declare tasks in modules that only their
+    views import, and Celery's worker imports those modules when it runs Django's checks."""
     conf: Any = sys.modules.get("django.conf")
     is_set_up = conf is not None and conf.settings.configured
     if is_set_up and (urls := getattr(conf.settings, "ROOT_URLCONF", None)):

@@ -1,6 +1,6 @@
-"""A task as Celery's programs know it: with `delay`, `apply_async`, `retry` and `request`.
+"""The `Task` base class, with `delay`, `apply_async`, `retry` and `request`.
 
-Its attributes are the defaults of its jobs. How a run of it goes is in `execution.py`.
+A task's attributes are the defaults for its jobs. `execution.py` runs the task.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from ..result import AsyncResult, EagerResult
     from . import Celery
 
-# What has no use here, and what leads on in place of options that would change what a task does.
+# UNUSED options are ignored. INSTEAD has the advice for options that are not supported.
 UNUSED = frozenset({"send_events", "trail", "store_errors_even_if_ignored", "resultrepr_maxsize"})
 INSTEAD = {
     **dict.fromkeys(("exchange", "routing_key"), "name the queue: queue='mail'"),
-    "compression": "leave it out: the cluster packs what it stores",
+    "compression": "remove this option, because the cluster compresses what it stores",
     "Strategy": "use the hooks of app.scheduler",
     "Request": "use the hooks of app.scheduler",
 }
@@ -34,7 +34,7 @@ _cached_header = lru_cache(maxsize=1_024)(header_of)  # Every `delay` checks its
 
 
 class Task:
-    """Base class of tasks; `run` is what they do."""
+    """The base class of tasks. Subclasses implement `run`."""
 
     name: str = ""
     abstract = True
@@ -81,9 +81,10 @@ class Task:
         raise NotImplementedError(f"{self.name or type(self).__name__} has no method `run`")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Runs the task here and now."""
+        """Calls the task function in this process."""
         request = request_of(self)
-        if not request.called_directly and not request.is_entered:  # from a __call__ above this
+        # An overriding __call__ calls us.
+        if not request.called_directly and not request.is_entered:
             request.is_entered = True
             return self.run(*args, **kwargs)
         with running(self, Request(args=args, kwargs=kwargs)):
@@ -120,12 +121,12 @@ class Task:
 
     @property
     def is_acked_late(self) -> bool:
-        """Whether it runs again when its worker is lost."""
+        """Whether the task runs again after its worker is lost."""
         return bool(self.app.conf.task_acks_late if self.acks_late is None else self.acks_late)
 
     @property
     def survives_crashes(self) -> bool:
-        """Whether it runs again when it has ended its own process."""
+        """Whether the task runs again after its pool process has crashed."""
         own = self.reject_on_worker_lost
         return bool(self.app.conf.task_reject_on_worker_lost if own is None else own)
 
@@ -144,7 +145,7 @@ class Task:
     # -- sending -----------------------------------------------------------------------------------
 
     def delay(self, *args: Any, **kwargs: Any) -> AsyncResult:
-        """`apply_async` for a call without options."""
+        """Sends the task with these arguments and no options. See `apply_async`."""
         return self.apply_async(args, kwargs)
 
     def apply_async(
@@ -172,13 +173,13 @@ class Task:
         return result
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
-        """`delay` once the transaction of Django's default database has been committed."""
+        """Calls `delay` after the transaction of Django's default database has been committed."""
         self.apply_async_on_commit(args, kwargs)
 
     def apply_async_on_commit(
         self, args: Any = None, kwargs: Any = None, *, using: str | None = None, **options: Any
     ) -> None:
-        """`apply_async` at that moment; at once where no transaction is open."""
+        """Calls `apply_async` after the commit, or immediately if no transaction is open."""
         transaction: Any = import_module("django.db.transaction")
         transaction.on_commit(lambda: self.apply_async(args, kwargs, **options), using=using)
 
@@ -193,7 +194,7 @@ class Task:
         throw: bool | None = None,
         **options: Any,
     ) -> EagerResult:
-        """Runs it here and now, as a worker would."""
+        """Runs the task in this process, with its hooks, signals and retries."""
         from ..local import run_here
 
         throws = self.app.conf.task_eager_propagates if throw is None else throw
@@ -304,21 +305,21 @@ class Task:
     # -- what subclasses may do around it ----------------------------------------------------------
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Before the function."""
+        """Hook that is called before the task function."""
 
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
-        """After a success."""
+        """Hook that is called after the task function has returned."""
 
     def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """When it will run again."""
+        """Hook that is called when the task has asked for a retry."""
 
     def on_failure(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """After a failure for good."""
+        """Hook that is called when the task has failed and will not be retried."""
 
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """After the function, whatever its end."""
+        """Hook that is called after `on_success` or `on_failure`."""
 
     # -- in a canvas -------------------------------------------------------------------------------
 
@@ -357,12 +358,12 @@ class Task:
 
 
 def _raise(exc: BaseException | None, other: BaseException) -> NoReturn:
-    """What the caller has given, else `other`."""
+    """Raises `exc`, or `other` if `exc` is None."""
     raise exc if exc is not None else other
 
 
 def retrying(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
-    """`run` with what `autoretry_for` and its companions say."""
+    """Wraps `run` so that the exceptions in `autoretry_for` cause a retry."""
 
     @wraps(run)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -380,7 +381,8 @@ def retrying(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def backoff_seconds(task: Task, retries: int) -> int:
-    """Doubled with each retry, from `retry_backoff` seconds on; with jitter any time up to that."""
+    """Returns the delay before a retry. It starts at `retry_backoff` and doubles each time. With
+    jitter, the result is a random time up to that delay."""
     longest = max(1, int(task.retry_backoff)) * 2 ** min(retries, 60)
     seconds = int(min(longest, task.retry_backoff_max))
     return random.randrange(seconds + 1) if task.retry_jitter else seconds

@@ -1,5 +1,5 @@
-"""`Queue` and `Exchange` for settings that import them from kombu, where that is not installed: of
-a queue its name counts."""
+"""Stand-ins for kombu's `Queue` and `Exchange`, for settings that import them when kombu is not
+installed. Only the name of a queue is used."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class Exchange:
-    """Has no use here."""
+    """Accepted in settings, and ignored."""
 
     def __init__(self, name: str = "", type: str = "direct", **more: Any) -> None:
         self.name, self.type = name, type

@@ -1,4 +1,4 @@
-"""What programs catch around `delay`, where kombu is not installed."""
+"""The exceptions that programs catch around `delay`, for when kombu is not installed."""
 
 from ..exceptions import EncodeError, OperationalError
 

@@ -1,4 +1,4 @@
-"""`get_task_logger`: what is logged in a task is kept with its job, whatever logger it goes to."""
+"""Celery's logger helpers. The job's log keeps what a task writes to any logger."""
 
 from __future__ import annotations
 
