@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from ...application.attempts.steps import CheckpointTooLarge
 from ...application.context import Context, current
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...wire.parsing.limits import CHECKPOINT_BYTES_MAX
@@ -282,7 +281,7 @@ def _save_result(sender: WorkerSender, request: Request, value: Any, kept: Kept)
         if (request.chain or []) != decode(canvas.chain[::-1]):
             returned.chain = plans.stored_links(request.chain)
         sender.context.checkpoint(msgspec.to_builtins(replace(kept, returned=returned)))
-    except (EncodeError, CheckpointTooLarge):
+    except (EncodeError, ValueError):  # CheckpointTooLarge is a ValueError.
         return False
     return True
 
