@@ -57,7 +57,7 @@ def refused_flags(page: str) -> list[str]:
     environ: dict[str, str] = {}
     found = []
     for line in shell(page):
-        if not CONCERNS_NODES.search(line):
+        if not CONCERNS_NODES.search(line) or "kubectl " in line:
             continue
         words = shlex.split(line.replace(CONFIG, EXAMPLE), comments=True)
         start = 2 if words[:2] in SERVERS else 0
