@@ -1,11 +1,11 @@
-"""`apply`: one batch in, results and effects out. Total: it never raises in production, but for
-a lack of memory, which ends the node.
+"""Applies one log entry (a batch of commands) to the state and returns its results and effects.
 
-Order inside a batch: the epoch fence, then time (due timers fire), then the commands one by one,
-each with what follows from it for schedules whose runs it ended.
+In production `apply` raises only `MemoryError`, which stops the node. It checks the leader's epoch,
+advances time and fires due timers, and then runs the commands in order. If a command ends a run of
+a schedule, the schedule is updated before the next command.
 
-A batch may create or end thousands of jobs that are all different, so it can be booked in steps.
-Between two of them the state is that of no log index, but every job in it is whole.
+A batch may touch thousands of jobs, so it can be applied as a generator that yields to the event
+loop. At a yield the state matches no log index, but each job in it is consistent.
 """
 
 from __future__ import annotations
@@ -48,27 +48,28 @@ for _name in (name for noun in NOUNS for name in noun.reducers):
 
 _encode = msgspec.msgpack.Encoder().encode
 
-COMMANDS_AT_ONCE = 16  # some take half a millisecond, such as one more in the queue of a lock
+COMMANDS_AT_ONCE = 16  # between yields; a command may take half a millisecond
 FIRED_AT_ONCE = 500
-TOLD_AT_ONCE = 100  # ended jobs whose watchers are told: each may start a step of a workflow
-RARE_EVERY = 16  # entries, on average
-# Timers of which each fires by itself: it makes no difference how many do together.
+TOLD_AT_ONCE = 100  # ended jobs between yields; each may start a workflow step
+RARE_EVERY = 16  # the digest covers rarely used tables every 16 entries on average
+# Kinds of timers whose members are independent, so that they can fire in chunks of any size.
 SINGLE = frozenset((BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE))
 
 
-def _keep_quiet(bug: Exception) -> None:
-    """The machine itself writes no logs."""
+def _ignore_bug(bug: Exception) -> None:
+    """Ignore the bug. This is the default, because the state machine writes no logs."""
 
 
 class Strictness:
-    """What becomes of a bug. Tests and simulation set `raise_bugs`: it then stops them; a node has
-    it counted, refused, and given to `report` with its traceback."""
+    """Controls how unexpected exceptions in reducers are handled. Tests and the simulation set
+    `raise_bugs` to propagate them. A node counts the bug, refuses the command and passes the
+    exception to `report`."""
 
     raise_bugs = False
-    report: Callable[[Exception], None] = staticmethod(_keep_quiet)
+    report: Callable[[Exception], None] = staticmethod(_ignore_bug)
 
 
-def _book_bug(state: State, bug: Exception) -> None:
+def _record_bug(state: State, bug: Exception) -> None:
     if Strictness.raise_bugs:
         raise bug
     state.totals.rejected_internal += 1
@@ -76,13 +77,15 @@ def _book_bug(state: State, bug: Exception) -> None:
 
 
 def apply(state: State, batch: Batch) -> tuple[list[Result], Effects]:
-    """Book a batch. One of a deposed leader changes nothing and is refused whole; so is one
-    that was stamped before time was set back, as its moments are of the wrong time."""
+    """Apply a batch and return its results and effects. The whole batch is refused if a deposed
+    leader proposed it, or if it was stamped before time was set back, because its timestamps are
+    then wrong."""
     return at_once(apply_in_steps(state, batch))
 
 
 def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effects]]:
-    """The same; others may read the state where it yields, and nobody may change it."""
+    """Apply a batch as a generator. At a yield other tasks may read the state, but must not change
+    it."""
     effects = new_effects()
     if batch.epoch < state.epoch:
         return [Rejected.STALE_EPOCH] * len(batch.commands), effects
@@ -122,7 +125,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
 
 
 def _end_batch(state: State, effects: Effects) -> None:
-    """What holds for one batch only is over."""
+    """Reset the fields of the state that are valid for one batch only."""
     state.new_jobs, state.submitted = NO_JOBS, None
     state.next_jobs, state.results = [], []
     if state.slotless_ms:
@@ -150,7 +153,7 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
             except MemoryError:
                 raise
             except Exception as bug:
-                _book_bug(state, bug)
+                _record_bug(state, bug)
                 break
         if state.runs_ended or state.schedules_freed:
             _settle(state, effects)
@@ -161,20 +164,21 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
 
 
 def _apply_known(state: State, command: object, effects: Effects) -> Any:
-    """An older member cannot read what is above the cluster's level; so nobody applies it."""
+    """Apply a command, unless it needs a higher feature level, which older members cannot
+    decode."""
     if not is_known(type(command), state.level):
         return Rejected.UNDECODABLE
     return _apply_one(state, command, effects)
 
 
 def _apply_one(state: State, command: object, effects: Effects) -> Any:
-    """Apply a command. Returns its result, or a generator that leads to one."""
+    """Apply a command. Returns its result, or a generator that produces the result."""
     try:
         result = REDUCERS[type(command)](state, command, effects)
     except MemoryError:
-        raise  # this node's trouble alone: going on would make it another replica than the others
+        raise  # only this node is affected, so continuing would make the replicas diverge
     except Exception as bug:
-        _book_bug(state, bug)
+        _record_bug(state, bug)
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
         _settle(state, effects)
@@ -188,7 +192,7 @@ def _finish(state: State, steps: Steps[Result], effects: Effects) -> Steps[Resul
     except MemoryError:
         raise
     except Exception as bug:
-        _book_bug(state, bug)
+        _record_bug(state, bug)
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
         _settle(state, effects)
@@ -201,12 +205,12 @@ def _settle(state: State, effects: Effects) -> None:
     except MemoryError:
         raise
     except Exception as bug:
-        _book_bug(state, bug)
+        _record_bug(state, bug)
 
 
 def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
-    """Tell the watchers of the jobs that ended, from position `at` on. What the watchers do may
-    end more jobs, whose watchers are told, too."""
+    """Notify the watchers of the finished jobs from position `at` on. A watcher may end more jobs,
+    whose watchers are notified as well."""
     ended, first = effects.jobs_finished, at
     while at < len(ended):
         if (ids := ended.unmade_at(at)) and not state.tables.watched.has_any(ids):
@@ -219,14 +223,14 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
         except MemoryError:
             raise
         except Exception as bug:
-            _book_bug(state, bug)
+            _record_bug(state, bug)
         at += 1
         if state.runs_ended or state.schedules_freed:
             _settle(state, effects)
 
 
 def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
-    """What waited for the attempts of cancelled jobs begins."""
+    """Start the work that waited for the attempts of cancelled jobs to stop."""
     rows, state.attempts_stopped = state.attempts_stopped, []
     ended_before = len(effects.jobs_finished)
     for row in rows:
@@ -237,7 +241,7 @@ def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
         except MemoryError:
             raise
         except Exception as bug:
-            _book_bug(state, bug)
+            _record_bug(state, bug)
         state.tables.undo_log.close()
     yield from _notify_watchers(state, effects, ended_before)
 
@@ -250,7 +254,7 @@ def _arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -
     except MemoryError:
         raise
     except Exception as bug:
-        _book_bug(state, bug)
+        _record_bug(state, bug)
 
 
 @reduces(Unreadable)
@@ -259,7 +263,7 @@ def refuse_unreadable(state: State, command: Unreadable, effects: Effects) -> Re
 
 
 def _roll_digest(state: State, results: list[Result]) -> None:
-    """Fold in the results and the counters that every kind of change moves."""
+    """Update the rolling checksum of the state with the batch's results and the main counters."""
     tables, totals = state.tables, state.totals
     counters = (
         state.now_ms,
@@ -281,9 +285,9 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         totals.fired,
     )
     if state.level < SHARING:
-        _roll_digest_of_old(state, results, counters)
+        _roll_legacy_digest(state, results, counters)
         return
-    # Things that few clusters have are counted now and then, everywhere at the same entries.
+    # Rarely used tables are included only occasionally, at the same entries on every node.
     rare = None if state.digest % RARE_EVERY else (
         tables.rare_counts(state.level), len(tables.calendars), state.missed, state.releases,
         state.setbacks, state.version_gone, state.level,
@@ -291,8 +295,9 @@ def _roll_digest(state: State, results: list[Result]) -> None:
     state.digest = zlib.crc32(_encode((results, counters, rare)), state.digest)
 
 
-def _roll_digest_of_old(state: State, results: list[Result], counters: tuple[int, ...]) -> None:
-    """Older logs must lead to the digests that they led to then, and older members to ours."""
+def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int, ...]) -> None:
+    """Update the digest as levels below SHARING do, so that old logs and older members still
+    match."""
     digest = zlib.crc32(_encode(counters), zlib.crc32(_encode(results), state.digest))
     tables = state.tables
     if state.missed or tables.calendars or state.releases:

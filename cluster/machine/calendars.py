@@ -1,6 +1,6 @@
-"""Business calendars: named days, the same on every node. What they mean is up to the policy.
+"""Business calendars, which are named sets of dates that schedules refer to.
 
-One module for all that the cluster keeps of them: row, commands, table and view.
+This module has their row, commands, table and views. `cluster.policy` interprets the dates.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CALENDAR_DAYS_MAX = 10_000
 
 
 class CalendarRow(Struct, gc=False):
-    """Named days. `users` are the schedules whose plan names it."""
+    """A stored calendar. `users` holds the ids of the schedules that refer to it."""
 
     name: str
     days: array[int]
@@ -44,7 +44,7 @@ class CalendarRow(Struct, gc=False):
 
 
 class CalendarEntry(Struct, array_like=True, gc=False):
-    """A row in a snapshot; who uses it follows from the schedules."""
+    """A calendar in a snapshot. Its `users` are rebuilt from the schedules."""
 
     name: str
     days: list[int]
@@ -56,7 +56,8 @@ class CalendarEntry(Struct, array_like=True, gc=False):
 
 
 class PutCalendar(Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Create a calendar or set its days (since 1970-01-01, local dates), each with a label."""
+    """Create or replace a calendar. `days` are local dates as days since 1970-01-01, each with a
+    label."""
 
     name: str
     days: list[Count]
@@ -68,7 +69,9 @@ class PutCalendar(Struct, array_like=True, frozen=True, gc=False, tag=21):
     def __post_init__(self) -> None:
         same_length(self.days, self.labels)
         if len(self.days) > CALENDAR_DAYS_MAX or not is_increasing(self.days):
-            raise ValueError("the days of a calendar are too many or do not increase")
+            raise ValueError(
+                "the calendar has too many days, or its days are not in ascending order"
+            )
 
 
 class DeleteCalendar(Struct, array_like=True, frozen=True, gc=False, tag=22):
@@ -76,14 +79,14 @@ class DeleteCalendar(Struct, array_like=True, frozen=True, gc=False, tag=22):
 
 
 class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
-    """The table, by name."""
+    """The table of calendars, sorted by name."""
 
     section = "calendars"
     record = list[CalendarEntry]
 
     def __init__(self) -> None:
         super().__init__()
-        # What policy reads; replaced, never changed, as somebody may be walking with the old one.
+        # Read by the policy. It is replaced instead of mutated, because a reader may be using it.
         self.days: dict[str, frozenset[int]] = {}
 
     def find(self, name: str) -> CalendarRow | None:
@@ -99,7 +102,8 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
         self.days = {known: days for known, days in self.days.items() if known != name}
 
     def records(self) -> Iterator[list[CalendarEntry]]:
-        """One row a record, as a calendar may have thousands of labelled days."""
+        """Yield one snapshot record per calendar, because each may have thousands of labelled
+        days."""
         for row in self.values():
             yield [
                 CalendarEntry(
@@ -165,12 +169,12 @@ def delete_calendar(state: State, command: DeleteCalendar, effects: Effects) -> 
 
 
 def calendar(state: State, name: str) -> CalendarRow | None:
-    """Only to be read, as those of `calendars` are."""
+    """Return the calendar with this name. The caller must not modify the row."""
     return state.tables.calendars.find(name)
 
 
 def calendars(state: State, after: str, limit: int) -> Search[list[CalendarRow]]:
-    """By name, those after another one."""
+    """Return a page of calendars whose names sort after `after`. The rows are read-only."""
     table, found = state.tables.calendars, list[CalendarRow]()
     for name in list(islice(table.irange(after, inclusive=(False, True)), limit)):
         if name in table:

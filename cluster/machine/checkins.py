@@ -1,8 +1,8 @@
-"""Check-ins: work that runs elsewhere, as by cron on some machine, and tells when it has run.
+"""Check-ins: heartbeat monitoring of work that runs outside the cluster, such as a cron job.
 
-The leader works out when each is expected next. Here is what it decided, and what was told last.
-Whoever tells tries again for a while. What nobody heard because the cluster was down for longer is
-not held against it.
+The leader computes when each check-in is next expected. This module stores that time and the last
+signal received. Senders retry for a while. If the cluster was down for longer, the missed signal
+does not make the check-in late.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 MESSAGE_CHARACTERS_MAX = 1_000
-TOLD_AGAIN_MS = 600_000  # for so long `quorate checkins command` has it tell again
-PREFIX = "c:"  # among the keys that expire
+TOLD_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries
+PREFIX = "c:"  # prefix of this table's expiry timers
 
 Text = Annotated[str, Meta(max_length=2_000)]
 Message = Annotated[str, Meta(max_length=MESSAGE_CHARACTERS_MAX * SEALED_GROWTH)]
@@ -37,13 +37,15 @@ WRONG: tuple[Condition, ...] = ("failed", "late", "overrunning")
 
 
 class Checkin(Struct, array_like=True, frozen=True, gc=False):
-    """`secret` is a part of the address at which it tells, and good for nothing else. It is
-    expected from `due_ms` on, and `grace_ms` later it is late. A run may take `longest_ms`; 0: as
-    long as it likes.
+    """A monitored external job. `secret` is part of its ping URL and grants nothing else. A signal
+    is expected at `due_ms` and is late `grace_ms` after that. A run may take `longest_ms` (0: no
+    limit).
 
-    What follows `changed_ms` was told: `heard_ms` is 0 before the first time, `began_ms` is of the
-    first run that has not ended, `took_ms` of the last one whose start was told. `unheard`: the
-    cluster was down when it was expected, and the leader has not yet said when it is next."""
+    The fields after `changed_ms` come from signals. `heard_ms` is the time of the last signal (0:
+    none yet), `began_ms` the start of the oldest unfinished run, and `took_ms` the duration of the
+    last run that reported its start. `unheard` means that the cluster was down when the signal was
+    due, and that the leader has not yet set the next due time.
+    """
 
     name: Name
     secret: Name
@@ -62,7 +64,7 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
     unheard: bool = False
 
     def condition(self, now_ms: int) -> Condition:
-        if self.began_ms and self.longest_ms:  # the next one may wait for its end
+        if self.began_ms and self.longest_ms:  # the next run may be waiting for this one
             is_over = now_ms > self.began_ms + self.longest_ms
             return "overrunning" if is_over else "running"
         if now_ms > self.due_ms + self.grace_ms and not self.unheard:
@@ -75,7 +77,7 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PutCheckin(Struct, array_like=True, frozen=True, gc=False, tag=130):
-    """Create one, or replace what is said of it: its secret and what it has told stay."""
+    """Create a check-in or replace its settings. Its secret and its received signals are kept."""
 
     row: Checkin
 
@@ -89,7 +91,8 @@ class DeleteCheckin(Delete, array_like=True, frozen=True, gc=False, tag=131):
 
 
 class HearCheckin(Struct, array_like=True, frozen=True, gc=False, tag=132):
-    """It has told something, and is expected again at `due_ms`. `unheard`: nobody could hear it."""
+    """Record a signal and the next due time. The signal `unheard` means that the cluster was
+    down."""
 
     name: Name
     signal: Signal
@@ -98,7 +101,7 @@ class HearCheckin(Struct, array_like=True, frozen=True, gc=False, tag=132):
 
 
 class Checkins(NamedRows[Checkin]):
-    """The table."""
+    """The table of check-ins, by name."""
 
     section, row, rows_max = "checkins", Checkin, 10_000
     moments = ("changed_ms", "heard_ms", "began_ms")
@@ -107,10 +110,10 @@ class Checkins(NamedRows[Checkin]):
         return ((PREFIX + row.name, row.due_ms) for row in self.rows())
 
     def set_back(self, shift: Shift) -> None:
-        said = {row.name: max(row.changed_ms, row.heard_ms) for row in self.rows()}
+        recorded_ms = {row.name: max(row.changed_ms, row.heard_ms) for row in self.rows()}
         super().set_back(shift)
         for row in [*self.rows()]:
-            self.put(replace(row, due_ms=shift.due(row.due_ms, said[row.name])))
+            self.put(replace(row, due_ms=shift.due(row.due_ms, recorded_ms[row.name])))
 
 
 def checkins(state: State) -> Checkins:
@@ -123,7 +126,7 @@ def _store(state: State, row: Checkin) -> None:
 
 
 def expected(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Timer: it should tell by now. One that fires so late could not fire earlier."""
+    """Handle the timer for a check-in's due time. If it fires very late, the cluster was down."""
     row = checkins(state).find(name)
     if row is None or key_bucket(row.due_ms) != due_ms:
         return
@@ -165,12 +168,12 @@ def delete_checkin(state: State, command: DeleteCheckin, effects: Effects) -> Re
 
 @reduces(HearCheckin)
 def hear_checkin(state: State, command: HearCheckin, effects: Effects) -> Result:
-    now_ms = max(state.now_ms, 1)  # 0 says that it never was
+    now_ms = max(state.now_ms, 1)  # 0 means "never"
     row = checkins(state).find(command.name)
     if row is None:
         return Rejected.UNKNOWN
     if command.signal == "unheard":
-        if row.unheard:  # it has told nothing since
+        if row.unheard:  # no signal has arrived since
             _store(state, replace(row, due_ms=command.due_ms, unheard=False))
         return DONE
     row = replace(row, heard_ms=now_ms, due_ms=command.due_ms, unheard=False)

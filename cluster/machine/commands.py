@@ -1,13 +1,13 @@
-"""Commands: orders that the leader puts into the log, already decided.
+"""Defines the log entry (`Batch`) and encodes and decodes the commands in it.
 
-A command carries answers (`retry_at_ms`, `next_fire_ms`, ids chosen by the dispatcher), never
-formulas, so policies can change between releases while old logs replay exactly. Tags are
-append-only and fields are appended with defaults; `tests/machine/test_golden_log.py` holds that.
-Which of them a cluster of two releases may use stands in `levels`. Those of jobs, schedules,
-calendars and workers are imported from here, wherever they are defined.
+A command carries the leader's decisions (`retry_at_ms`, `next_fire_ms`, ids chosen by the
+dispatcher), never formulas, so policies can change between releases while old logs replay exactly.
+Tags are append-only, and fields are appended with defaults; `tests/machine/test_golden_log.py`
+checks that. `levels` decides which commands a mixed-release cluster may use. This module also
+re-exports the commands for jobs, schedules, calendars and workers.
 
-What needs no state is judged here, by the decoder: bounds of numbers and columns of one length. A
-reducer that runs may rely on both.
+The decoder checks what needs no state: the bounds of numbers, and that columns have equal lengths.
+Reducers may rely on both.
 """
 
 from __future__ import annotations
@@ -86,14 +86,15 @@ else:
 
 
 class Unreadable(Struct, frozen=True, gc=False):
-    """Stands in a decoded batch for a command that breaks the rules above; never encoded."""
+    """A placeholder in a decoded batch for a command that failed validation. It is never
+    encoded."""
 
     why: str
 
 
 class Batch(Struct, array_like=True, frozen=True, gc=False):
-    """One log entry. `epoch` is the proposing leader's Raft term; `now_ms` its clock. `setbacks`
-    says how often time had been set back when it was stamped."""
+    """One log entry. `epoch` is the Raft term of the proposing leader, and `now_ms` is its clock.
+    `setbacks` is the number of times that replicated time had been set back before this entry."""
 
     epoch: Annotated[int, Meta(ge=0, le=INT64_MAX)]
     now_ms: Ms
@@ -115,7 +116,8 @@ _command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Com
 
 
 def encode_entry(epoch: int, now_ms: int, commands: Sequence[object], setbacks: int) -> bytes:
-    """A batch, as every release wrote it unless time was set back before."""
+    """Encode a log entry. `setbacks` is omitted while it is 0, which is the format of every
+    release."""
     entry = (epoch, now_ms, commands)
     return _encoder.encode((*entry, setbacks) if setbacks else entry)
 
@@ -125,9 +127,9 @@ def encode_batch(batch: Batch) -> bytes:
 
 
 def decode_batch(data: bytes) -> Batch:
-    """Raises msgspec.DecodeError (or its subclass ValidationError) for anything not a batch.
-
-    One command that cannot be read does not hurt its neighbours: it becomes an `Unreadable`."""
+    """Decode a log entry. Raises `msgspec.DecodeError` (or its subclass `ValidationError`) if the
+    data is not a batch. An invalid command becomes an `Unreadable` and does not affect the other
+    commands."""
     try:
         return _decoder.decode(data)
     except (msgspec.ValidationError, UnicodeDecodeError, RecursionError):

@@ -23,8 +23,9 @@ DEFINITION_BYTES_MAX = 16 << 10  # before encryption
 
 
 class Declaration(Struct, array_like=True, frozen=True, gc=False):
-    """One task of one tenant. `name` is made by `row_name`. `definition` is JSON that only the API
-    reads. It is encrypted for tenants with a key, because follow-up jobs have payloads."""
+    """The declared options of one task of one tenant. `name` comes from `row_name`. `definition` is
+    JSON that only the API reads. It is encrypted for tenants with a key, because follow-up jobs
+    have payloads."""
 
     name: Name
     definition: Annotated[bytes, Meta(max_length=4 * DEFINITION_BYTES_MAX)]
@@ -33,13 +34,13 @@ class Declaration(Struct, array_like=True, frozen=True, gc=False):
 
 
 def row_name(tenant: str, task: str) -> str:
-    """Task names may contain dots. The colon keeps the task `red.charge`, which belongs to no
-    tenant, apart from the task `charge` of tenant `red`."""
+    """Return the row name for a tenant's task. Task names may contain dots, so a colon separates
+    the task `red.charge`, which belongs to no tenant, from the task `charge` of tenant `red`."""
     return f"{tenant}.:{task}" if tenant else f":{task}"
 
 
 def _settings_name(name: str) -> str:
-    """The name under which pauses and limits know the task of this row."""
+    """Return the name that pauses and limits use for the task of this row."""
     prefix, _, task = name.partition(":")
     return named(prefix.removesuffix("."), task) if prefix else task
 
@@ -53,9 +54,9 @@ class DeleteDeclaration(Delete, array_like=True, frozen=True, gc=False, tag=219)
 
 
 class Declarations(NamedRows[Declaration]):
-    """`tasks` maps the names that pauses and limits use to the names of rows, so that one list can
-    show all three. `writes` is local to this replica, and only tells the leader that something has
-    changed."""
+    """The table of declarations. `tasks` maps the names that pauses and limits use to row names, so
+    that one list can show all three. `writes` is a local counter by which the leader detects
+    changes."""
 
     section, row, rows_max = "declarations", Declaration, 10_000
 

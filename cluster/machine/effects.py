@@ -1,7 +1,8 @@
-"""Effects: facts that applying a batch brought about. Hints, not truth.
+"""Effects: the notifications of what applying a batch changed, such as jobs that became ready.
 
-Columns of one object instead of an object per fact: a batch may move thousands of jobs. Leader
-actors act on them and every node feeds its projections; whoever misses one can rebuild from state.
+A batch may affect thousands of jobs, so `Effects` has one list per kind of change. The leader's
+actors react to effects, and every node updates its projections from them. Effects are only hints: a
+listener that misses one can rebuild its data from the state.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ from cluster.machine.queues import Control
 from cluster.machine.tables import Block, Job, JobTable, Slice, SpecRow
 from cluster.machine.workers.rates import Spent, Use
 
-UNDONE = "undone"  # `error_type` of an end that somebody took back
+UNDONE = "undone"  # `error_type` of an ending that was reversed by undo
 
 
 class Finished(Struct, frozen=True, gc=False):
-    """A job left the live table. `job` is its last row; `finished_ms` is replicated time."""
+    """Reports that a job has ended. `job` is its final row, and `finished_ms` is replicated
+    time."""
 
     job: Job
     finished_ms: int
@@ -39,13 +41,13 @@ class Finished(Struct, frozen=True, gc=False):
     log: str = ""
     needs: Needs | KeyRow | None = None
     notes: bytes = b""
-    spent: Spent | None = None  # None: nobody said a price
+    spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()
     is_repeat: bool = False  # this end was reported before, so totals must not count it again
 
 
 class Began(InRuns[Job]):
-    """Jobs whose attempts began."""
+    """The list of jobs that started an attempt in this batch."""
 
     @staticmethod
     def likeness(fact: Job) -> tuple[SpecRow, int, int]:
@@ -53,21 +55,21 @@ class Began(InRuns[Job]):
 
 
 class BeganTogether(Struct, frozen=True, gc=False):
-    """Jobs of a slice."""
+    """A lazy entry of `Began` for jobs of one slice, whose rows are built only on demand."""
 
     jobs: JobTable
     some: Slice
     ids: Sequence[int]
 
     def each(self) -> list[Job]:
-        """Those that are no longer live have mostly completed in the same batch."""
+        """Build the rows. A job that is no longer live has usually completed in the same batch."""
         rows = zip(self.ids, self.jobs.row_of_each(self.ids), strict=True)
         return [row or self.some.rows((job_id,), COMPLETED)[0] for job_id, row in rows]
 
 
 class Ended(InRuns[Finished]):
-    """Jobs that ended. Alike are those of one kind that began and ended together, in the same
-    way."""
+    """The list of jobs that ended in this batch. Neighbours form a run if they have the same spec,
+    final state, start time and end time."""
 
     @staticmethod
     def likeness(fact: Finished) -> tuple[SpecRow, int, int, int]:
@@ -75,7 +77,7 @@ class Ended(InRuns[Finished]):
         return job.kind, job.state, job.started_ms, fact.finished_ms
 
     def add_all(self, others: list[Finished]) -> None:
-        """Without making any."""
+        """Append all entries of `others` without materialising lazy ones."""
         for facts, together in others.pieces() if isinstance(others, Ended) else [(others, None)]:
             if isinstance(together, EndedTogether):
                 self.add_unmade(together.first(), len(together.ids), together)
@@ -83,7 +85,8 @@ class Ended(InRuns[Finished]):
                 self += facts
 
     def job_ids(self, start: int = 0) -> list[int]:
-        """Of those from this place on, where a piece begins, without making any."""
+        """Return the job ids from position `start` on, without materialising lazy entries. `start`
+        must not lie inside a lazy run."""
         ids: list[int] = []
         for facts, together in self.pieces(start):
             ids += [each.job.id for each in facts] if together is None else together.ids
@@ -91,8 +94,8 @@ class Ended(InRuns[Finished]):
 
 
 class EndedTogether(Struct, frozen=True, gc=False):
-    """Jobs of a slice that have ended in the same way. `outputs` and `needs` are empty if none has
-    any."""
+    """A lazy entry of `Ended` for jobs of one slice that ended in the same way. `outputs` and
+    `needs` are empty if no job has any."""
 
     some: Slice
     ids: Sequence[int]
@@ -101,11 +104,11 @@ class EndedTogether(Struct, frozen=True, gc=False):
     state: int = COMPLETED
     error_type: str = ""
     error_message: str = ""
-    spent: Spent | None = None  # by each
+    spent: Spent | None = None  # per job
     needs: Sequence[KeyRow | None] = ()
 
     def first(self) -> Finished:
-        """Without its output and keys."""
+        """Return the `Finished` of the first job, without its output and keys."""
         job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
         return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
 
@@ -117,41 +120,41 @@ class EndedTogether(Struct, frozen=True, gc=False):
 
 
 class Effects(Struct, gc=False):
-    """What happened, in the order it happened within each column."""
+    """The changes that one batch made. Each list is in the order in which the changes happened."""
 
     jobs_ready: list[Job | Block]  # may be assigned from now on
-    # Left the ready queue without running (cancelled, expired); one may stand for all of a block.
+    # Jobs that left the ready queue without running. One row may represent many jobs of a block.
     jobs_withdrawn: list[Job]
     jobs_assigned: Began
     jobs_finished: Ended
-    jobs_stopped: list[tuple[int, int, int]]  # (worker id, job id, attempt): stop it there
-    jobs_overdue: list[tuple[int, int]]  # (job id, attempt): the worker let the deadline pass
+    jobs_stopped: list[tuple[int, int, int]]  # (worker id, job id, attempt) to stop
+    jobs_overdue: list[tuple[int, int]]  # (job id, attempt) past its timeout or deadline
     jobs_retrying: int
     schedules_due: list[tuple[str, int]]  # (schedule id, nominal fire time)
     workers_changed: list[int]  # joined, updated, draining
     workers_left: list[int]
-    jobs_stopping: list[tuple[int, int, int]]  # as jobs_stopped, but its answer is awaited
+    jobs_stopping: list[tuple[int, int, int]]  # like jobs_stopped, but the worker must confirm
     schedule_events: list[tuple[str, ScheduleEvent]]
-    schedule_lags_ms: list[int]  # from fire time to launch, of those on time
+    schedule_lags_ms: list[int]  # from fire time to launch, for runs that were on time
     calendars_changed: list[str]  # put or deleted
     controls_changed: list[Control]
     limits_changed: list[Limit]
-    others_ended: list[int]  # ids of no job: workflows that are over, lock waits, replies, state
-    places_freed: list[KeyUsage | Subject]  # of keys: an attempt ended
-    functions_told: list[tuple[int, int, int]]  # (worker id, job id, attempt): a wait has ended
-    functions_ended: list[tuple[Job, Function]]  # what jobs that are over had saved
-    jobs_undone: list[Finished]  # they live again: how they had ended, but for UNDONE
-    jobs_returning: frozenset[int] = frozenset()  # if ready, these stand where they stood
-    has_replays: bool = False  # a dead letter lives again, so a job may end twice in this entry
+    others_ended: list[int]  # ids of finished workflows, lock waits, replies and published state
+    places_freed: list[KeyUsage | Subject]  # key values and limits that have capacity again
+    functions_told: list[tuple[int, int, int]]  # (worker id, job id, attempt) whose wait ended
+    functions_ended: list[tuple[Job, Function]]  # the step journals of finished jobs
+    jobs_undone: list[Finished]  # restored by undo: their earlier ending, marked UNDONE
+    jobs_returning: frozenset[int] = frozenset()  # ready jobs that regain their queue position
+    has_replays: bool = False  # a dead letter was replayed, so a job may end twice in this entry
     # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
     jobs_dead_again: Sequence[tuple[int, Finished]] = ()
 
 
 KINDS = Effects.__struct_fields__
-SORTS_MAX = 1_000  # of entries, by the kinds of their effects
+SORTS_MAX = 1_000  # cached combinations of effect kinds
 _columns = attrgetter(*KINDS)
 
-TOLD_AT_ONCE = 5_000  # jobs, to a listener that can take them in parts
+TOLD_AT_ONCE = 5_000  # jobs per call, for a listener that accepts chunks
 
 EffectsListener = Callable[[Effects, int], None]
 
@@ -166,12 +169,11 @@ Concerned = list[Concern]
 
 
 class Listeners:
-    """Functions that are called with effects, each for the kinds (fields of `Effects`) that it
-    asked for, or for all."""
+    """The subscribers to effects. Each subscribes to some kinds (fields of `Effects`) or to all."""
 
     def __init__(self) -> None:
         self._listeners: Concerned = []
-        # By which kinds happened: entries are of few sorts.
+        # Caches the listeners for each combination of effect kinds. Few combinations occur.
         self._concerned: dict[tuple[bool, ...], Concerned] = {}
 
     def add(
@@ -184,8 +186,9 @@ class Listeners:
     def in_turns(
         self, effects: Effects, *, at_once: bool
     ) -> Iterator[tuple[Concerned, Effects] | None]:
-        """Whom to tell what. None where others should run: between any two, unless `at_once` is
-        quick enough."""
+        """Yield pairs of listeners and the effects to deliver to them. None means that the caller
+        should yield to the event loop. With `at_once`, small effects are delivered in a single
+        pair."""
         concerned, is_long = self._of(effects), _is_long(effects)
         if at_once and not is_long:
             yield concerned, effects
@@ -218,7 +221,7 @@ def _is_long(effects: Effects) -> bool:
 
 
 def _parts(effects: Effects) -> Iterator[Effects]:
-    """Thousands of jobs at a time, each kind by itself; then the rest."""
+    """Split large effects into chunks of one kind each, followed by all remaining kinds."""
     rest = copy(effects)
     for kind in ("jobs_ready", "jobs_assigned", "jobs_withdrawn", "places_freed", "jobs_finished"):
         all_of_it = getattr(effects, kind)
@@ -232,8 +235,8 @@ def _parts(effects: Effects) -> Iterator[Effects]:
 
 
 class Asked:
-    """Effects of the kinds that a listener asked for. Where this is strict, a look at another kind
-    raises: in production nobody would call the listener for it."""
+    """A strict view of `Effects` that raises if a listener reads a kind that it did not subscribe
+    to. In production the listener would not be called for that kind."""
 
     def __init__(self, effects: Effects, kinds: Collection[str]) -> None:
         self._effects = effects
@@ -246,7 +249,7 @@ class Asked:
 
 
 def ready_rows(effects: Effects) -> Iterator[Job]:
-    """Ready jobs one by one; of blocks, the jobs that are still in them. Read them at once."""
+    """Yield a row for each ready job, including jobs still in blocks. Read the rows immediately."""
     for entry in effects.jobs_ready:
         if isinstance(entry, Job):
             yield entry

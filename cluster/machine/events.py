@@ -1,7 +1,7 @@
-"""Events that somebody sends by name, for steps of workflows that wait for them.
+"""Named events that clients publish and that workflow steps wait for.
 
-Whoever waits is told in the log entry of the event. The last event of a name is kept for a while,
-for those that begin to wait a little later.
+Waiting steps are notified in the event's own log entry. The last event of each name is kept until
+it expires, for steps that start waiting later.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 EVENTS_MAX = 100_000
-BYTES_MAX = 64 << 20  # of all payloads that are kept
+BYTES_MAX = 64 << 20  # total size of the kept payloads
 EVENTS_SHARE, BYTES_SHARE = 1_000, 1 << 20  # guaranteed to each tenant
 NAME_CHARACTERS_MAX = 200
-PREFIX = "e:"  # among the keys that expire
+PREFIX = "e:"  # prefix of this table's expiry timers
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
@@ -41,7 +41,8 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
-    """`ttl_ms`: how long it is kept for those that do not wait yet."""
+    """Deliver an event to its waiters, and keep it for `ttl_ms` for those that start waiting
+    later."""
 
     name: Name
     payload: bytes
@@ -62,8 +63,8 @@ class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
 
 
 class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
-    """Make room for an event before its rules start their jobs. It is refused as the event would
-    be."""
+    """Free space for an event before its rules start their jobs. If the event would be refused,
+    this command is refused in the same way."""
 
     name: Name
     payload_bytes: Count
@@ -137,8 +138,8 @@ NOUN = Noun(
     refusals={
         Rejected.FULL: (
             "conflict",
-            "no room is left to keep events for later steps: send them with a shorter ttl, or 0 "
-            "if no step asks for them",
+            "The cluster has no room to keep more events for later steps. Send the event "
+            "with a shorter ttl, or with ttl 0 if no later step needs it.",
         ),
         Rejected.BACKLOG_FULL: ("conflict", "Too many events of this name wait for functions."),
         Rejected.BACKLOGS_FULL: ("conflict", "Too many events wait for functions."),

@@ -1,4 +1,4 @@
-"""Hooks: addresses at which others tell what has happened, and the job that a delivery starts."""
+"""Incoming webhooks: URLs at which a delivery from another service starts a job."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ Secret = Annotated[str, Meta(max_length=SECRET_CHARACTERS_MAX * SEALED_GROWTH)]
 
 
 class Hook(Struct, array_like=True, frozen=True, gc=False):
-    """`secrets`: the one with which deliveries are signed, and perhaps the one before it. `job` is
-    what a request says of the job, without a payload. `events`: the kinds that start one; none
-    means all."""
+    """A webhook. `secrets` holds the current signing secret and optionally the previous one. `job`
+    is the job request as JSON, without a payload. `events` lists the event types that start a job;
+    empty means all."""
 
     name: Name
     sender: Name
@@ -51,7 +51,7 @@ def hooks(state: State) -> Hooks:
     return state.tables[Hooks]
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = hooks(state).find(command.name)
     if row is None:
         return f"hook {command.name}", None
@@ -67,7 +67,7 @@ NOUN = named_noun(
     Hooks,
     PutHook,
     DeleteHook,
-    look=_look,
+    look=_audit_view,
     sealed={PutHook: ("secrets", "job")},
     sealed_since=ISOLATION,
 )

@@ -1,4 +1,5 @@
-"""What must hold after every batch. Full scans: for tests and simulation only."""
+"""Checks the invariants that must hold after every batch. The checks scan the whole state, so only
+tests and the simulation run them."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ PENDING = (lifecycle.SCHEDULED, lifecycle.READY)
 def check(state: State) -> None:
     """Raise AssertionError, naming the row, if the state contradicts itself."""
     jobs = state.tables.jobs
-    _check_slices(jobs)  # first, as the others look at each row
+    _check_slices(jobs)  # first, because the other checks turn slices into rows
     for job_id, job in chain(jobs.rows.items(), jobs.apart.items()):
         assert job.id == job_id < state.next_job_id, f"job {job_id}: wrong id"
         assert not lifecycle.is_finished(job.state), f"job {job_id}: finished but live"
@@ -133,7 +134,7 @@ def _check_blocks(state: State) -> None:
 
 
 def _check_turns(state: State) -> None:
-    """Running jobs have their locks, and ready jobs could take theirs."""
+    """Check that running jobs hold their locks and that ready jobs could take theirs."""
     tables = state.tables
     rows = {row.name: row for row in tables.locks.rows()}
     held = {(row.name, each.owner) for row in rows.values() for each in row.holders}
@@ -201,7 +202,7 @@ def _check_names(state: State) -> None:
 
 
 def _check_totals(state: State) -> None:
-    """Whoever restores a backup holds its jobs against them (`quorate drill`)."""
+    """Check the totals against the tables. `quorate drill` relies on them to verify a restore."""
     totals = state.totals
     ended = totals.completed + totals.failed + totals.cancelled + totals.skipped
     assert len(state.tables.jobs) == totals.submitted + totals.revived - ended, "a job is astray"
@@ -209,7 +210,7 @@ def _check_totals(state: State) -> None:
 
 
 def _check_holders(state: State) -> None:
-    """Of each job either its worker knows, or nobody does."""
+    """Check that every job that a worker lists is running on that worker."""
     jobs = state.tables.jobs
     for worker in state.tables.workers.values():
         for job_id in worker.running:
@@ -251,7 +252,7 @@ def _check_keys(state: State) -> None:
 
 
 def _check_timers(state: State) -> None:
-    """Every timer in the wheel is somebody's, and every group knows how many still want it."""
+    """Check that every timer has an owner and that each timer group counts its live members."""
     wanted: Counter[Timer] = Counter()
     kinds: dict[Timer, int] = {}
 

@@ -1,6 +1,6 @@
-"""Fields that were appended to commands, and to values inside of them.
+"""Finds the feature level that a command needs, given the newer fields that it uses.
 
-An older release reads a command without them, and its state would differ from that of the others.
+An older release would ignore a field that was appended later, and its state would diverge.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from msgspec.structs import fields
 from cluster.machine.levels import COMMAND_LEVELS, FIELDS
 
 
-class _Places(NamedTuple):
-    """Where to look in a struct: its own later fields with what they say unless they are filled in,
-    and the fields whose values may have some."""
+class _FieldsToCheck(NamedTuple):
+    """The fields of a struct to inspect. `later` has the name, default and level of each appended
+    field. `inner` names the fields whose values may contain appended fields."""
 
     later: tuple[tuple[str, Any, int], ...]
     inner: tuple[str, ...]
 
 
 def level_needed(command: Struct) -> int:
-    """From which level on all members read the command, and all of it."""
+    """Return the lowest feature level at which all members understand the whole command."""
     return max(COMMAND_LEVELS[type(command)], _level_of(command))
 
 
@@ -39,17 +39,19 @@ def _level_of(value: Any) -> int:
 
 
 @cache
-def _places(kind: type[Struct]) -> _Places:
+def _places(kind: type[Struct]) -> _FieldsToCheck:
     later = tuple(
-        (field.name, _usual(field), level)
+        (field.name, _default(field), level)
         for field in fields(kind)
         if (level := FIELDS.get(f"{kind.__name__}.{field.name}"))
     )
     hints = get_type_hints(kind)
-    return _Places(later, tuple(name for name in hints if _has_later(_structs(hints[name], set()))))
+    return _FieldsToCheck(
+        later, tuple(name for name in hints if _has_later(_structs(hints[name], set())))
+    )
 
 
-def _usual(field: Any) -> Any:
+def _default(field: Any) -> Any:
     return field.default if field.default is not NODEFAULT else field.default_factory()
 
 
@@ -59,7 +61,7 @@ def _has_later(structs: Iterable[type[Struct]]) -> bool:
 
 
 def _structs(hint: Any, found: set[type[Struct]]) -> set[type[Struct]]:
-    """Every struct that a value of this type may hold."""
+    """Return every struct type that a value of this type may contain."""
     if isinstance(hint, type) and issubclass(hint, Struct):
         if hint not in found:
             found.add(hint)

@@ -1,12 +1,12 @@
-"""Feature levels: what a cluster may write, so that all of its members can read it.
+"""Feature levels: the version of the log and snapshot formats that the cluster may write.
 
-The state carries a level. Nothing that a release brought is proposed, or written into a snapshot,
-before the cluster has reached that release's level, and it is raised only when every member has
-announced a release that knows it. So members of two releases serve one cluster, and until the level
-is raised the older one may come back.
+The level is part of the state. A release's new commands and fields are not proposed or written to a
+snapshot until the cluster reaches that release's level. The level is raised only when every member
+has announced support for it. Two releases can therefore serve one cluster, and a rollback is
+possible until the level is raised.
 
-A new command or field gets its level where its noun is declared, a new meaning in `base.levels`;
-`tests/machine/test_levels.py` asks for it.
+A new command or field declares its level in its `Noun`, and a change of behaviour in `base.levels`.
+`tests/machine/test_levels.py` enforces that.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from cluster.machine.base.levels import (
 )
 from cluster.machine.nouns import NOUNS
 
-# The level that a command needs to be proposed. RaiseLevel goes to none but releases that announce
-# levels, and these all know it.
+# The level at which each command may be proposed. RaiseLevel is only proposed among releases that
+# announce levels, and all of those understand it.
 COMMAND_LEVELS: dict[type, int] = {
     each: noun.level_of(each) for noun in NOUNS for each in (*noun.commands, *noun.audited)
 }
-# The same for fields that were appended to a command, or to a value inside of one, after MANY. Who
-# fills such a field in asks for its level: an older release reads the command without it.
+# The level of each field that was appended to a command, or to a value in one, after level MANY.
+# Code that sets such a field must check the level, because older releases ignore the field.
 FIELDS: dict[str, int] = {
     name: level
     for noun in NOUNS
@@ -44,7 +44,7 @@ FIELDS: dict[str, int] = {
     for name in names
     if isinstance(name, str)
 }
-# What each level brought, as far as this release knows. Nouns may bring levels of their own.
+# A description of each level that this release knows. A `Noun` may add a level of its own.
 LEVELS: dict[int, str] = {
     **{noun.level: f"{noun.name}s" for noun in NOUNS},
     **BROUGHT,
@@ -53,15 +53,15 @@ HIGHEST_LEVEL = max(LEVELS)
 
 
 def is_known(command: type, level: int) -> bool:
-    """Whether a cluster at this level applies the command. One of a later level is refused like one
-    that cannot be decoded, because an older member cannot decode it."""
+    """Return whether a cluster at this level applies the command. A command of a higher level is
+    refused as undecodable, because an older member cannot decode it."""
     return COMMAND_LEVELS.get(command, 0) <= level
 
 
 class Support(NamedTuple):
-    """The levels that a member's release knows. `held` is the highest that its operator lets the
-    cluster be raised to, `born` the highest that was known when its data folder was new; 0: none
-    is set, or the folder joined a cluster."""
+    """The feature levels that a member's release supports. `held` is the operator's cap on the
+    level (0: none). `born` is the highest level supported when the data folder was created (0: the
+    member joined an existing cluster)."""
 
     highest: int
     lowest: int = BASE_LEVEL
@@ -74,7 +74,7 @@ class Support(NamedTuple):
 
     @classmethod
     def read(cls, meta: Mapping[str, str]) -> Self | None:
-        """What a member told about itself; None if that says nothing of levels."""
+        """Parse a member's announced metadata. Returns None if it has no levels."""
         words = meta.get("levels", "").split()
         if len(words) < len(cls._fields) or not all(map(str.isdecimal, words)):
             return None
@@ -82,7 +82,7 @@ class Support(NamedTuple):
         return cls(highest, lowest, held, born)
 
     def meta(self) -> dict[str, str]:
-        """What this member tells the others, for `read`."""
+        """Return the metadata that this member announces, in the format that `read` parses."""
         return {"levels": " ".join(map(str, self))}
 
 
@@ -90,17 +90,17 @@ OWN = Support(HIGHEST_LEVEL)
 
 
 class MemberLevels(NamedTuple):
-    """What a member of the cluster knows; `support` is None while it is not connected."""
+    """The levels that one member supports. `support` is None while the member is not connected."""
 
     id: str
     support: Support | None
 
 
 class Common(NamedTuple):
-    """The levels that all members of a cluster know."""
+    """The levels that all members of a cluster support."""
 
-    willing: int  # the highest level that they let it be raised to; 0: some have not said
-    is_new: bool  # none of them ever ran a release that knows less, to which it could go back
+    willing: int  # the highest level that all members allow; 0: some have not announced theirs
+    is_new: bool  # no member ever ran an older release, so none could roll back
 
     @classmethod
     def of(cls, members: Sequence[MemberLevels]) -> Self:
@@ -113,10 +113,11 @@ class Common(NamedTuple):
 
 
 def refusal(level: int, highest: int) -> str:
-    """Why a release that knows no more than `highest` must not go on; "" if it may."""
+    """Return why a release that supports levels up to `highest` must stop, or "" if it may run."""
     if level <= highest:
         return ""
     return (
-        f"the data is at feature level {level}, this release knows levels up to {highest}: use "
-        f"a release that knows level {level}; a cluster never goes back to a lower one"
+        f"the data is at feature level {level}, but this release knows levels up to "
+        f"{highest}. Use a release that knows level {level}, because a cluster never goes "
+        "back to a lower level"
     )

@@ -1,12 +1,12 @@
-"""Locks that programs take by name: an owner, a time to live, a fence, and a fair queue.
+"""Named distributed locks with a time to live, a fencing token and a FIFO wait queue.
 
-A lock may have several places (a semaphore): so many owners have it at a time. A program takes one
-place, a job one or more. A job takes its locks with its assignment and keeps them until it has
-ended: a time to live would end jobs that are only slow.
+A lock with several *places* is a semaphore. A client takes one place, and a job takes one or more.
+A job takes its locks when it is assigned and keeps them until its attempt ends, because a time to
+live would end jobs that are merely slow.
 
-A fence is greater than all before it, so that what the lock protects can refuse a former owner.
-Time passes for an owner only while the cluster can hear it: after a change of leader, and after an
-outage that a timer was late for, each owner has its full time again.
+Each fencing token (`fence`) is larger than all earlier ones, so the protected resource can reject a
+former owner. Owners cannot renew while the cluster is unavailable, so each gets its full time to
+live again after a change of leader or an outage.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
-QUEUED_MAX = 1_000  # for one lock
+QUEUED_MAX = 1_000  # waiters per lock
 NAME_CHARACTERS_MAX = 200
 EXTENDED_AT_ONCE = 500
-LATE_MS = 3_000  # an expiry that comes so late could not come earlier, and no renewal could
-PREFIX = "l:"  # among the keys that expire
+LATE_MS = 3_000  # an expiry that fires this late means an outage, in which nobody could renew
+PREFIX = "l:"  # prefix of this table's expiry timers
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
 class Waiting(Struct, array_like=True, frozen=True, gc=False):
-    """An owner in the queue of a lock, for as long as it wants to wait. No job has the id
-    `ticket`."""
+    """An owner that waits for a lock until `until_ms`. `ticket` identifies the wait, and is an id
+    that no job has."""
 
     owner: Name
     ttl_ms: Ms
@@ -53,7 +53,8 @@ class Waiting(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Holder(Struct, array_like=True, frozen=True, gc=False):
-    """`ttl_ms` 0: a job, for as long as its attempt lasts."""
+    """An owner that holds a lock. `ttl_ms` is 0 for a job, which holds it until its attempt
+    ends."""
 
     owner: Name
     fence: int
@@ -64,8 +65,8 @@ class Holder(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Lock(Struct, array_like=True, frozen=True, gc=False):
-    """Holders in the order in which they came. Somebody is in the queue only while all places are
-    taken."""
+    """A lock with `size` places. `holders` are in order of arrival. `queue` is empty unless all
+    places are taken."""
 
     name: Name
     holders: tuple[Holder, ...] = ()
@@ -74,20 +75,20 @@ class Lock(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def free(self) -> int:
-        """Below 0 if it had more places when they were taken."""
+        """The number of free places. It is negative if the lock was shrunk while it was held."""
         return self.size - sum(holder.places for holder in self.holders)
 
     def find(self, owner: str) -> Holder | None:
         return next((holder for holder in self.holders if holder.owner == owner), None)
 
     def has_room(self, places: int) -> bool:
-        """Whether so many places are free. An owner that wants more places than there are needs all
-        of them."""
+        """Return whether this many places are free. A request for more than `size` needs all
+        places."""
         return self.free >= min(places, self.size)
 
 
 class AcquireLock(Struct, array_like=True, frozen=True, gc=False, tag=79):
-    """Take a free lock, or renew one's own. One that is taken is waited for until `until_ms`."""
+    """Take a free lock, or renew it for its owner. If the lock is taken, wait until `until_ms`."""
 
     name: Name
     owner: Name
@@ -102,21 +103,21 @@ class RenewLock(Struct, array_like=True, frozen=True, gc=False, tag=80):
 
 
 class ReleaseLock(Struct, array_like=True, frozen=True, gc=False, tag=81):
-    """Give it back, or leave its queue."""
+    """Release a lock, or leave its wait queue."""
 
     name: Name
     owner: Name
 
 
 class SizeLock(Struct, array_like=True, frozen=True, gc=False, tag=83):
-    """How many places it has. Who has one keeps it."""
+    """Set the number of places of a lock. Current holders keep their places."""
 
     name: Name
     size: Annotated[int, Meta(ge=1, le=PLACES_MAX)]
 
 
 class Locks(Rows[str, Lock]):
-    """Locks that somebody has, or that have several places; any other has no row."""
+    """The table of locks. Only locks that are held or have several places have a row."""
 
     section = "locks"
     row = Lock
@@ -133,14 +134,14 @@ class Locks(Rows[str, Lock]):
             self.usage.add(prefix_owner(row.name))
         known = old.queue if old is not None else ()
         if row.queue[: len(known)] != known:
-            self._forget_wishes(row.name)
+            self._forget_waiters(row.name)
             known = ()
         self.by_name[row.name] = row
         for each in row.queue[len(known) :]:
             self._wanted.setdefault(each.owner, {})[row.name] = None
 
     def drop(self, name: str) -> None:
-        self._forget_wishes(name)
+        self._forget_waiters(name)
         del self.by_name[name]
         self.usage.add(prefix_owner(name), -1)
 
@@ -148,12 +149,12 @@ class Locks(Rows[str, Lock]):
         """Whether the table has room for a new lock of this name."""
         return self.usage.has_room(state, prefix_owner(name), 1, limit=LOCKS_MAX, share=LOCKS_SHARE)
 
-    def _forget_wishes(self, name: str) -> None:
+    def _forget_waiters(self, name: str) -> None:
         old = self.by_name.get(name)
         for each in old.queue if old is not None else ():
-            wishes = self._wanted[each.owner]
-            del wishes[name]
-            if not wishes:
+            awaited = self._wanted[each.owner]
+            del awaited[name]
+            if not awaited:
                 del self._wanted[each.owner]
 
     def has_room(self, name: str, places: int) -> bool:
@@ -161,9 +162,9 @@ class Locks(Rows[str, Lock]):
         return row is None or row.has_room(places)
 
     def circle(self, name: str, owner: str) -> list[str]:
-        """The locks around which everybody would wait for each other if this owner waited for this
-        lock; empty if nobody would."""
-        stuck = self._stuck(name, owner)
+        """Return the locks of the deadlock cycle that would arise if this owner waited for this
+        lock, or an empty list."""
+        stuck = self._deadlocked(name, owner)
         paths, seen = [[name]], {name}
         while paths and owner in stuck:
             path = paths.pop()
@@ -176,10 +177,10 @@ class Locks(Rows[str, Lock]):
                         paths.append([*path, wanted])
         return []
 
-    def _stuck(self, name: str, owner: str) -> dict[str, list[str]]:
-        """Finds a deadlock: the owners that could never go on if this owner waited for this lock,
-        and what each would wait for. An owner goes on once one holder of each lock that it waits
-        for does."""
+    def _deadlocked(self, name: str, owner: str) -> dict[str, list[str]]:
+        """Return the owners that would be deadlocked if this owner waited for this lock, with the
+        locks that each waits for. An owner can proceed if each lock that it waits for has a holder
+        that can proceed."""
         waits: dict[str, list[str]] = {owner: [*self._wanted.get(owner, ()), name]}
         found = [owner]
         for each in found:
@@ -234,8 +235,9 @@ class Locks(Rows[str, Lock]):
 
 
 def _new_token(state: State) -> int:
-    """A fencing token that is larger than all before it. A restored cluster has a counter for them
-    (see `incarnation.numbers`); any other cluster uses ids that no job has."""
+    """Return a fencing token that is larger than all earlier ones. A restored cluster has a
+    separate counter (see `incarnation.numbers`). Any other cluster draws from the job id
+    counter."""
     if state.next_token:
         state.next_token += 1
         return state.next_token - 1
@@ -255,13 +257,14 @@ def _grant(state: State, row: Lock, owner: str, ttl_ms: int, places: int = 1) ->
 
 
 def take_for_job(state: State, name: str, job_id: int, places: int) -> None:
-    """Free places go to a job that was assigned."""
+    """Grant places of a lock to a job that was just assigned."""
     row = state.tables.locks.by_name.get(name) or Lock(name)
     _grant(state, row, f"job {job_id}", 0, min(places, row.size))
 
 
 def give_back(state: State, name: str, job_id: int, effects: Effects) -> None:
-    """The attempt is over; those who wait outside of jobs come first."""
+    """Release a job's hold on a lock when its attempt ends. Waiting clients go before waiting
+    jobs."""
     row = state.tables.locks.by_name.get(name)
     holder = row.find(f"job {job_id}") if row is not None else None
     if row is not None and holder is not None and not holder.ttl_ms:
@@ -269,7 +272,7 @@ def give_back(state: State, name: str, job_id: int, effects: Effects) -> None:
 
 
 def _extend(state: State, row: Lock, holder: Holder, ttl_ms: int) -> Holder:
-    """One timer for all renewals that lead to the same second."""
+    """Renew a holder's time to live. Renewals that expire in the same second share a timer."""
     expires_ms = state.now_ms + ttl_ms
     if key_bucket(expires_ms) != key_bucket(holder.expires_ms):
         state.timers.expire_key(PREFIX + row.name, expires_ms)
@@ -280,13 +283,13 @@ def _extend(state: State, row: Lock, holder: Holder, ttl_ms: int) -> Holder:
 
 
 def _leave(state: State, row: Lock, gone: Collection[Holder], effects: Effects) -> None:
-    """These owners no longer hold the lock."""
+    """Remove these holders from the lock and grant their places to waiters."""
     holders = tuple(holder for holder in row.holders if holder not in gone)
     _pass_on(state, replace(row, holders=holders), effects)
 
 
 def _pass_on(state: State, row: Lock, effects: Effects) -> None:
-    """Free places go to the first in the queue that still wait."""
+    """Grant the free places to the first waiters that have not timed out."""
     queue = [each for each in row.queue if each.until_ms > state.now_ms]
     count = max(min(row.free, len(queue)), 0)
     row = replace(row, queue=tuple(queue[count:]))
@@ -390,7 +393,7 @@ def release(state: State, command: ReleaseLock, effects: Effects) -> Result:
 
 
 def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Timer: some time to live of this lock has passed, perhaps one that was renewed since."""
+    """Handle a lock's expiry timer: remove the holders that have not renewed in time."""
     row = state.tables.locks.by_name.get(name)
     gone: list[Holder] = []
     for holder in row.holders if row is not None else ():
@@ -405,7 +408,7 @@ def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
 
 
 def new_leader(state: State) -> Steps[None]:
-    """Give every owner a full time to live, as nobody could renew while there was no leader."""
+    """Give every holder its full time to live again, because none could renew without a leader."""
     for count, row in enumerate(list(state.tables.locks.by_name.values()), 1):
         if count % EXTENDED_AT_ONCE == 0:
             yield
@@ -414,14 +417,14 @@ def new_leader(state: State) -> Steps[None]:
                 _extend(state, state.tables.locks.by_name[row.name], holder, holder.ttl_ms)
 
 
-def _look(state: State, command: SizeLock) -> tuple[str, Any]:
+def _audit_view(state: State, command: SizeLock) -> tuple[str, Any]:
     row = state.tables.locks.by_name.get(command.name)
     return f"lock {command.name}", {"size": row.size if row is not None else 1}
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """The tenant's locks are released, so that the next tenant of that name does not wait for them.
-    Below level ISOLATION only their sizes are reset. A running job keeps what it holds."""
+    """Release a deleted tenant's locks, so that a new tenant of that name does not wait for them.
+    Below level ISOLATION only their sizes are reset. Running jobs keep their locks."""
     for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
         if state.level >= ISOLATION:
             of_jobs = tuple(holder for holder in row.holders if not holder.ttl_ms)
@@ -435,19 +438,20 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 
 def lock(state: State, name: str) -> Lock | None:
-    """None for a lock that nobody has."""
+    """Return the lock, or None if it has a single place and no holder."""
     return state.tables.locks.by_name.get(name)
 
 
 def locks(state: State, prefix: str, after: str, limit: int) -> Search[list[Lock]]:
-    """By name, those with this beginning after another one."""
+    """Return a page of the locks whose names start with `prefix` and sort after `after`."""
     table = state.tables.locks.by_name
     names = yield from names_after([table], after, limit, [prefix])
     return [table[name] for name in names]
 
 
 def lock_circle(state: State, name: str, owner: str) -> list[str]:
-    """The locks around which all would wait for each other if this owner waited for this one."""
+    """Return the locks of the deadlock cycle that would arise if this owner waited for this
+    lock."""
     return state.tables.locks.circle(name, owner)
 
 
@@ -457,7 +461,7 @@ NOUN = Noun(
     tables=(Locks,),
     commands=(AcquireLock, RenewLock, ReleaseLock),
     audited={SizeLock: "change"},
-    look=_look,
+    look=_audit_view,
     of_tenants=("lock",),
     forget=_forget,
     refusals={

@@ -1,7 +1,7 @@
-"""Values that travel inside commands and stay in rows: what a job is asked to be.
+"""Immutable values that commands carry and rows store, such as the options of a job.
 
-Everything here is frozen and shared: a thousand like jobs point at one `JobSpec`.
-Fields are appended with defaults, never reordered: old logs must replay.
+The values are shared: a thousand jobs with the same options point to one `JobSpec`. Fields are
+appended with defaults and never reordered, because old logs must replay.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Overlap = Annotated[str, Meta(pattern=f"^({'|'.join(OVERLAPS)})$")]
 
 
 class RetrySpec(Struct, array_like=True, frozen=True, gc=False):
-    """How the leader computes the next attempt's time; the machine never evaluates it."""
+    """A job's backoff policy. Only the leader evaluates it, never the state machine."""
 
     strategy: str = "exponential"
     base_ms: Ms = 1_000
@@ -30,7 +30,7 @@ class RetrySpec(Struct, array_like=True, frozen=True, gc=False):
 
 
 class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
-    """What like jobs have in common. `timeout_ms` bounds one execution."""
+    """The options that many jobs share. `timeout_ms` limits a single attempt."""
 
     name: str
     queue: str = "default"
@@ -42,7 +42,7 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 
 
 class JobChanges(Struct, array_like=True, frozen=True, gc=False):
-    """Overrides for a retry; None keeps what the job had."""
+    """Overrides for a job's payload and options. None keeps the current value."""
 
     payload: bytes | None = None
     queue: str | None = None
@@ -52,7 +52,7 @@ class JobChanges(Struct, array_like=True, frozen=True, gc=False):
 
 
 def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
-    """The spec with whatever fields of it `changes` names; None names nothing."""
+    """Return the spec with the fields of `changes` that are not None applied to it."""
     asked = {
         name: value
         for name in changes.__struct_fields__
@@ -75,7 +75,7 @@ class Attempt(Struct, array_like=True, frozen=True, gc=False):
 
 
 class WorkerSpec(Struct, array_like=True, frozen=True, gc=False):
-    """What a worker offers. A job goes only to a worker that offers its queue and its name."""
+    """A worker's registration. The worker gets only jobs whose queue and task it lists."""
 
     name: str
     slots: Count
@@ -88,11 +88,16 @@ class WorkerSpec(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ScheduleEvent(Struct, array_like=True, frozen=True, gc=False):
-    """Something that happened to a schedule, `count` times in a row. Times are epoch ms.
+    """An entry in a schedule's event history, repeated `count` times. Times are epoch milliseconds.
 
-    Kinds: launched, late, triggered, backfilled (a run starts); skipped, missed, merged (one does
-    not, for `reason`); buffered, catchup (they wait); cancelled_other; replanned, changed, paused,
-    resumed, ended, deleted; backfill_started, backfill_stopped, backfill_finished."""
+    `kind` is one of:
+
+    * launched, late, triggered, backfilled: a run starts
+    * skipped, missed, merged: a run does not start, for `reason`
+    * buffered, catchup: runs wait
+    * cancelled_other, replanned, changed, paused, resumed, ended, deleted
+    * backfill_started, backfill_stopped, backfill_finished
+    """
 
     at_ms: int
     kind: str

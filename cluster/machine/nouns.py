@@ -1,4 +1,4 @@
-"""The modules of all nouns. Each ends with what is known of it: a new one is a line here."""
+"""The registry of replicated resource types. Each listed module declares one as `NOUN`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What operators say of a queue, or of the tasks of one name: it is paused, or holds so many jobs.
+"""Operator controls for queues and tasks: pauses, and limits on the number of pending jobs.
 
-One module for all that the cluster keeps of it: row, command, table and view. A queue or name that
-nobody said anything of has no row; a row outlives the jobs that it is about.
+This module has their row, command and table. Only a queue or task with a setting has a row, and the
+row stays when its jobs are gone.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
 NAME_CHARACTERS_MAX = 200
-EVERY = "*"  # as a queue that is paused: all of them, from level SHARING on
-# Queue and name of what alerts tell people: who pauses everything wants to hear of it most.
+EVERY = "*"  # pausing this queue pauses all queues, from level SHARING on
+# The queue and task of alert notifications, which still run when everything is paused.
 MESSAGES = ("notifications", "quorate.notify")
 
 Kind = Literal["queue", "task"]
@@ -41,7 +41,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
 class SomeQueues(NamedTuple):
-    """Those with these names, and all that begin like this: a tenant has all of `red.`."""
+    """A set of queues, given by exact names and by prefixes. Tenant `red` has the prefix `red.`."""
 
     names: frozenset[str] = frozenset()
     beginnings: tuple[str, ...] = ()
@@ -51,11 +51,12 @@ class SomeQueues(NamedTuple):
 
 
 class Control(Struct, array_like=True, frozen=True, gc=False):
-    """`jobs_max` bounds the pending jobs of a queue, 0: by the setting of the cluster alone."""
+    """The settings of one queue or task. `jobs_max` limits a queue's pending jobs; with 0 only the
+    cluster-wide limit applies."""
 
     kind: Kind
     name: Name
-    paused_ms: int = 0  # since when; 0: it is not paused
+    paused_ms: int = 0  # when it was paused; 0: not paused
     note: str = ""
     jobs_max: Count = 0
 
@@ -69,7 +70,7 @@ class Control(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SetControl(Struct, array_like=True, frozen=True, gc=False, tag=31):
-    """Change what is said of one queue or task name; None leaves it as it is."""
+    """Change the settings of one queue or task. None leaves a setting unchanged."""
 
     kind: Kind
     name: Name
@@ -79,7 +80,8 @@ class SetControl(Struct, array_like=True, frozen=True, gc=False, tag=31):
 
 
 class Controls(Rows[tuple[str, str], Control]):
-    """The table, and the names that are paused: asked for every job that is assigned."""
+    """The table of controls, with sets of the paused names for a quick check at every
+    assignment."""
 
     section = "controls"
     row = Control
@@ -90,7 +92,7 @@ class Controls(Rows[tuple[str, str], Control]):
         self.queues, self.tasks = Ordered[str, Control](), Ordered[str, Control]()
         self.paused_queues: set[str] = set()
         self.paused_tasks: set[str] = set()
-        self.paused_own: set[str] = set()  # those of them that belong to a tenant
+        self.paused_own: set[str] = set()  # the paused tasks that belong to a tenant
         self.knows_tenants = True  # False before HOLDS
         self.usage = Usage()
 
@@ -118,21 +120,21 @@ class Controls(Rows[tuple[str, str], Control]):
         return bool(self.paused_queues or self.paused_tasks)
 
     def holds(self, lane: tuple[str, str]) -> bool:
-        """Whether jobs of this queue and name may not begin."""
+        """Return whether the lane's queue or task is paused."""
         return lane[0] in self.paused_queues or self.holds_task(lane)
 
     def holds_task(self, lane: tuple[str, str]) -> bool:
-        """Whether jobs of this name are paused, everybody's or those of this queue's tenant."""
+        """Return whether the lane's task is paused, globally or for the queue's tenant."""
         return lane[1] in self.paused_tasks or (
             self.knows_tenants and bool(self.paused_own) and own_task(lane) in self.paused_own
         )
 
     def stops(self, lane: tuple[str, str]) -> bool:
-        """Whether jobs of this queue and name are paused with everything."""
+        """Return whether the pause of all queues applies to this lane."""
         return EVERY in self.paused_queues and lane != MESSAGES
 
     def pauses(self, queue: str, name: str) -> tuple[bool, bool]:
-        """Whether the queue is paused, perhaps with all others, and whether the name is."""
+        """Return whether the queue is paused, alone or with all queues, and whether the task is."""
         is_stopped = self.stops((queue, name))
         return is_stopped or queue in self.paused_queues, self.holds_task((queue, name))
 
@@ -170,7 +172,7 @@ def set_control(state: State, command: SetControl, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: SetControl) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
     row = state.tables.controls.find(command.kind, command.name)
     shown = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
     return (
@@ -193,7 +195,7 @@ NOUN = Noun(
     level=REPAIRS,
     tables=(Controls,),
     audited={SetControl: "change"},
-    look=_look,
+    look=_audit_view,
     of_tenants=("queue", "task"),
     forget=_forget,
     refusals={

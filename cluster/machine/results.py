@@ -1,6 +1,6 @@
-"""What a command answers: a value, never an exception.
+"""The results that commands return. A refusal is a `Rejected` value, never an exception.
 
-`Rejected` names the expected refusals; the API edge maps each to a status once.
+The API maps each `Rejected` to an HTTP status.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from msgspec import Struct
 
 
 class Rejected(IntEnum):
-    """Why a command changed nothing."""
+    """The reason why a command was refused and changed nothing."""
 
     STALE_EPOCH = 1  # proposed by a deposed leader
-    INTERNAL = 2  # a bug: counted and logged loudly
+    INTERNAL = 2  # a bug, which is counted and logged
     UNKNOWN_JOB = 3
     STALE_ATTEMPT = 4
     NOT_READY = 5
@@ -28,22 +28,22 @@ class Rejected(IntEnum):
     UNKNOWN_WORKER = 13
     UNDECODABLE = 14
     STALE_VERSION = 15  # the definition changed since it was read
-    IN_USE = 16  # a schedule names this calendar
+    IN_USE = 16  # other state refers to it, as a schedule does to a calendar
     UNKNOWN_CALENDAR = 17
     UNKNOWN_BACKFILL = 18
-    ENDED = 19  # the schedule launched all it was allowed to
-    FULL = 20  # a bound of the machine is reached
+    ENDED = 19  # the schedule has launched its last run
+    FULL = 20  # a table has reached its limit
     UNKNOWN_KEY = 65
-    LAST_ADMIN = 66  # nobody could make keys any more
+    LAST_ADMIN = 66  # no key could create keys afterwards
     UNDONE = 67  # the workflow of this job was undone
     UNKNOWN_SECRET = 68
     UNKNOWN_SIGN_ON = 69
-    UNKNOWN = 70  # nothing has this name
-    TOO_MANY = 71  # steps of one function
-    TOO_LARGE = 72  # the results of one function
-    AFTER_REFUSED = 73  # what was said before it was refused: say it again
-    JOB_OVER = 75  # only the history knows how it ended
-    CALLED = 76  # a function that waited for this job does so no more
+    UNKNOWN = 70  # no resource has this name
+    TOO_MANY = 71  # too many steps in one function
+    TOO_LARGE = 72  # the step results of one function are too large
+    AFTER_REFUSED = 73  # an earlier report was refused, so this one must be sent again
+    JOB_OVER = 75  # the job has ended, and only the history has its outcome
+    CALLED = 76  # a function has stopped waiting for this job
     BACKLOG_FULL = 84  # too many events of one name wait for functions
     BACKLOGS_FULL = 85  # too many events of one tenant wait for functions
     EVENTS_LOST = 86  # events that a function asks for were dropped to make room
@@ -57,14 +57,15 @@ class Rejected(IntEnum):
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):
-    """The command did what it says."""
+    """The command succeeded and has no other result."""
 
 
 DONE = Done()
 
 
 class Submitted(Struct, array_like=True, frozen=True, gc=False):
-    """`first`..`first+count-1` were created, unless `ids` tells them one by one (0: refused)."""
+    """The result of a submission: `count` jobs were created with ids from `first` on. If `ids` is
+    set, it has the id for each submitted job, or 0 for a refused one."""
 
     first: int
     count: int
@@ -73,7 +74,7 @@ class Submitted(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Settled(Struct, array_like=True, frozen=True, gc=False):
-    """Everything was booked but the `refused` (job ids, stale or unknown)."""
+    """The command was applied to all jobs except the stale or unknown ones in `refused`."""
 
     refused: list[int]
 
@@ -92,13 +93,15 @@ class Scheduled(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Versioned(Scheduled, array_like=True, frozen=True, gc=False):
-    """From level REPAIRS on: another change may be applied before the answer is written."""
+    """A schedule's id and new version, from level REPAIRS on. The version is returned because
+    another change may be applied before the response is written."""
 
     version: int
 
 
 class Fired(Struct, array_like=True, frozen=True, gc=False):
-    """The first job that started of those on time; 0 when the overlap policy let none start yet."""
+    """The id of the first on-time run that a schedule started; 0 if its overlap policy started
+    none."""
 
     job_id: int
 
@@ -112,27 +115,27 @@ class Registered(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Given(Struct, array_like=True, frozen=True, gc=False):
-    """The new jobs that the worker got. All others stay as they are."""
+    """The ids of the new jobs that were assigned to the worker. The other jobs are unchanged."""
 
     job_ids: list[int]
 
 
 class Numbered(Struct, array_like=True, frozen=True, gc=False):
-    """What was made is known by this number."""
+    """The number that identifies the object that the command created."""
 
     number: int
 
 
 class Undone(Struct, array_like=True, frozen=True, gc=False):
-    """As `PerJob`, for jobs that the command does not name."""
+    """The result of an undo: the affected jobs, each with 0 or a `Rejected` code."""
 
     job_ids: list[int]
     codes: list[int]
 
 
 class Locked(Struct, array_like=True, frozen=True, gc=False):
-    """Who has the lock. `fence` is 0 if the asking owner does not, and waits with this `ticket` if
-    there is one."""
+    """The result of a lock request. If the caller did not get the lock, `owner` is a current
+    holder, `fence` is 0, and `ticket` identifies the caller's wait, if it waits."""
 
     owner: str
     fence: int
@@ -141,14 +144,14 @@ class Locked(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Delivered(Struct, array_like=True, frozen=True, gc=False):
-    """How many steps had waited for the event."""
+    """The result of sending an event. `count` is the number of steps that were waiting for it."""
 
     count: int
     expires_ms: int
 
 
 class DeliveredBefore(Delivered, array_like=True, frozen=True, gc=False):
-    """The first answer to an event that was repeated with its idempotency key."""
+    """The original result, returned when an event is sent again with the same idempotency key."""
 
     job_ids: list[int]
 

@@ -1,4 +1,4 @@
-"""Rules: which events start a job, and what job."""
+"""Event rules, which start a job when a matching event is published."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ if TYPE_CHECKING:
 
 
 class Rule(Struct, array_like=True, frozen=True, gc=False):
-    """`event` is the name of one, or how their names begin, with a `*` behind it. `job` is what a
-    request says of the job, without a payload. All of `when` must hold for what the event says.
-
-    `since_ms`: it has asked for these events for longer than since `changed_ms`, unless that is 0.
-    """
+    """An event rule. `event` is an event name, or a prefix followed by `*`. `job` is the job
+    request as JSON, without a payload. The event's payload must meet all conditions in `when`.
+    `since_ms`, unless 0, is when the rule began to match these events, if that was before
+    `changed_ms`."""
 
     name: Name
     event: Name
@@ -57,11 +56,12 @@ def rules(state: State) -> Rules:
 
 
 def audited_job(job: bytes) -> str:
-    """What the audit trail shows of the job of a rule or hook: its options, and of its follow-up
-    jobs only that they exist, because they have payloads.
+    """Return the job of a rule or hook as the audit trail shows it. Follow-up jobs have payloads,
+    so only their existence is shown.
 
     The result is JSON text and not an object, because a field `queue` in an entry decides which
-    tenant sees the entry, and the queue here lacks the tenant's prefix."""
+    tenant sees the entry, and the queue here lacks the tenant's prefix.
+    """
     if job.startswith(b'"'):
         return "(encrypted)"
     try:
@@ -73,7 +73,7 @@ def audited_job(job: bytes) -> str:
     return msgspec.json.encode(fields).decode(errors="replace")
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = rules(state).find(command.name)
     if row is None:
         return f"rule {command.name}", None
@@ -90,7 +90,7 @@ NOUN = named_noun(
     Rules,
     PutRule,
     DeleteRule,
-    look=_look,
+    look=_audit_view,
     sealed={PutRule: ("job", "when")},
     sealed_since=ISOLATION,
 )

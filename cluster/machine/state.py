@@ -1,4 +1,4 @@
-"""The whole replicated state and the few moves that every reducer shares."""
+"""The root object of the replicated state, with the job transitions that many reducers share."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ NO_JOBS = range(0)
 
 
 class State:
-    """Tables, timers, replicated time and the ids given so far.
+    """The replicated state: tables, timers, replicated time and id counters.
 
-    `now_ms` is the largest leader clock seen; `epoch` the newest leader's term; `digest` rolls over
-    every batch and its results, so equal digests at equal log positions mean equal histories.
-    Time goes back by `SetTimeBack` alone, see `setback`.
+    `now_ms` is the latest leader clock seen, and only `SetTimeBack` moves it back. `epoch` is the
+    newest leader's term. `digest` is a rolling checksum over every batch and its results, so equal
+    digests at the same log index mean equal histories.
     """
 
     def __init__(self) -> None:
@@ -45,32 +45,32 @@ class State:
         self.next_worker_id = FIRST_ID
         self.next_schedule_id = FIRST_ID
         self.due_schedules: dict[str, None] = {}  # their timer fired, they are not launched yet
-        self.awaits_life = False  # restored, and no leader has begun yet: see `incarnation`
+        self.awaits_life = False  # restored, and waiting for its first leader: see `incarnation`
         self.counts_from = 0  # versions continue after this number
-        self.attempts_from = 0  # so do the attempts of jobs with ids before `first_own_id`
+        self.attempts_from = 0  # attempts of jobs with ids below `first_own_id` continue after it
         self.tokens_from = 0  # lower lock tokens were issued before the last restore
         self.next_token = 0  # of locks; 0 until a restore: tokens come from `next_job_id`
         self.first_own_id = 0
-        self.version_gone = 0  # the highest of a schedule or calendar that was deleted
-        self.releases = ""  # what all plans were computed with
+        self.version_gone = 0  # the highest version of any deleted resource
+        self.releases = ""  # the library releases with which schedules' next runs were computed
         self.missed: dict[str, int] = {}  # occurrences that did not run, by reason
-        self.setbacks = 0  # how often time was set back; what was stamped before changes nothing
+        self.setbacks = 0  # how often time was set back; older batches are refused
         self.leaps: tuple[Leap, ...] = ()
-        self.astray: dict[str, None] = {}  # schedules whose next occurrence is to be found anew
-        self.submitted: Submitted | None = None  # only inside a batch: its last submission
-        self.results: list[Result] = []  # only inside a batch: of the commands applied so far
-        self.new_jobs = NO_JOBS  # only inside a batch: of its last submission, not assigned so far
-        # Only inside a command, until `overlap.settle`:
-        self.runs_ended: list[Job] = []  # of schedules
-        self.schedules_freed: dict[str, None] = {}  # there may be room for what waits
-        # Only inside a batch: by worker, see `slots_shared`.
+        self.astray: dict[str, None] = {}  # schedules whose next occurrence must be recomputed
+        self.submitted: Submitted | None = None  # within a batch: its last submission
+        self.results: list[Result] = []  # within a batch: the results so far
+        self.new_jobs = NO_JOBS  # within a batch: unassigned jobs of its last submission
+        # Valid within one command, until `overlap.settle`:
+        self.runs_ended: list[Job] = []  # runs of schedules
+        self.schedules_freed: dict[str, None] = {}  # schedules that may start a waiting run
+        # Within a batch: the cached result of `slots_shared` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
-        self.next_jobs: list[int] = []  # only inside a batch: ready by what followed from ends
+        self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_tell_stopped`
-        # Only inside a command, until `turn_taking.arrange`; while jobs need locks:
+        # Valid within one command, until `turn_taking.arrange`, and only while jobs need locks:
         self.attempts_ended: list[int] = []
-        self.locks_changed: dict[str, None] = {}  # taken or given back
-        self.lanes_changed: Iterable[int] = ()  # jobs that may wait in other lines now
+        self.locks_changed: dict[str, None] = {}  # locks that were taken or released
+        self.lanes_changed: Iterable[int] = ()  # jobs that may belong in another lock wait queue
 
     @property
     def level(self) -> int:
@@ -87,38 +87,38 @@ class State:
 
     @property
     def has_holds(self) -> bool:
-        """Whether the level is HOLDS or higher, for those whom `levels` imports."""
+        """Whether the feature level is at least HOLDS. For modules that cannot import `levels`."""
         return self._level >= HOLDS
 
     @property
     def first_version(self) -> int:
-        """The version of a schedule or calendar that is created: one that no deleted one of its
-        name had."""
+        """The version for a newly created resource. It is higher than that of any deleted one."""
         return max(self.counts_from, self.version_gone) + 1
 
     def first_attempt(self, job_id: int) -> int:
-        """The number of the first attempt of a job that left a block for it."""
+        """Return the number of a job's first attempt, which is above 1 for jobs from a backup."""
         return self.attempts_from + 1 if job_id < self.first_own_id else 1
 
     def forget_version(self, version: int) -> None:
-        """A schedule or calendar is deleted; whoever knows its version must not change the next."""
+        """Record the version of a deleted resource, so that a stale version cannot match its
+        successor."""
         if self.level >= REPAIRS:
             self.version_gone = max(self.version_gone, version)
 
     def make_ready(self, job: Job, state_after: int, effects: Effects) -> None:
-        """A pending or handed-back job may be assigned from now on."""
+        """Move a job to a ready state and announce that it may be assigned."""
         self.tables.count(job, job.state, -1)
         job.state = state_after
         self.tables.count(job, state_after, +1)
         effects.jobs_ready.append(job)
 
     def own(self, job_id: int) -> Job | None:
-        """The row of a live job, to change it: from now on it has one of its own."""
+        """Return a live job's row for modification. A job in a block gets its own row first."""
         return self.own_all((job_id,))[0]
 
     def own_all(self, job_ids: Sequence[int]) -> list[Job | None]:
-        """The rows of these jobs, to change them; None for a job that is not live."""
-        if job_ids and job_ids[0] > job_ids[-1]:  # jobs leave a block in runs, whose ids grow
+        """Return the rows of these jobs for modification, with None for a job that is not live."""
+        if job_ids and job_ids[0] > job_ids[-1]:  # jobs leave a block in runs of ascending ids
             return self.own_all(job_ids[::-1])[::-1]
         jobs, at = self.tables.jobs, 0
         rows: list[Job | None] = []
@@ -141,7 +141,7 @@ class State:
         return rows
 
     def take_out(self, block: Block, ids: Sequence[int], rows: Rows) -> Rows:
-        """These jobs just left their block."""
+        """Update the job table and the block's timer after these jobs have left the block."""
         self.tables.jobs.take_out(block, ids, rows)
         if not block.live and block.timer is not None:
             self.timers.drop(block.timer)
@@ -149,7 +149,8 @@ class State:
         return rows
 
     def take_back(self, job: Job) -> Job:
-        """A job returns from its worker and goes on in a new row."""
+        """Replace a job's row with a copy and return it. Holders of the old row see no more
+        changes."""
         row = new_row(job)
         self.tables.jobs.replace(row)
         return row
@@ -159,7 +160,7 @@ class State:
             self.locks_changed[name] = None
 
     def leave_worker(self, job: Job) -> None:
-        """The attempt of a running job is over: free its timer and its places."""
+        """End a running job's attempt: release its timer, its key limits and its worker's slot."""
         if self.tables.turns.by_job:
             self.attempts_ended.append(job.id)
         self.timers.release(job)
@@ -172,7 +173,8 @@ class State:
             worker.running.pop(job.id, None)
 
     def finish(self, job: Job, state_after: int, finished: Finished, effects: Effects) -> None:
-        """The job leaves the live table; nothing below can fail."""
+        """Remove a job from the live tables in its final state, and report it. This must not
+        fail."""
         tables = self.tables
         if tables.job_keys.jobs or tables.turns.by_job or tables.job_notes.by_job:
             finished = with_needs(tables, finished)
@@ -181,7 +183,7 @@ class State:
         tables.count_kind(job.kind, job.state, -1)
         job.state = state_after
         if job.run_at_ms == lifecycle.FOR_JOBS_MS:
-            job.run_at_ms = self.now_ms  # it waited for others, and no longer does
+            job.run_at_ms = self.now_ms  # it was waiting for other jobs
         extra = job.extra
         if extra is not None:
             self.timers.release_extra(extra)
@@ -189,7 +191,7 @@ class State:
                 release_unique(self, extra, job.id)
             if extra.schedule_id:
                 self.runs_ended.append(job)
-        if state_after != lifecycle.FAILED:  # a dead letter keeps them
+        if state_after != lifecycle.FAILED:  # a dead letter keeps its side data
             if tables.job_keys.jobs:
                 tables.job_keys.drop(job.id)
             if finished.notes:
@@ -205,14 +207,15 @@ class State:
         effects.jobs_finished.append(finished)
 
     def end_functions(self, jobs: Sequence[Job], effects: Effects) -> None:
-        """What these jobs had saved leaves the state with them."""
+        """Remove the step journals of these finished jobs and report them as effects."""
         functions = self.tables.functions
         for job in jobs:
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
                 effects.functions_ended.append((job, ended))
 
     def bury(self, job: Job, finished: Finished, effects: Effects) -> None:
-        """Finish as failed and keep a dead letter; the leader's pruner bounds their number."""
+        """Finish a job as failed and keep it as a dead letter. The leader's pruner limits their
+        number."""
         self.finish(job, lifecycle.FAILED, finished, effects)
         self.totals.failed += 1
         letter = DeadJob(

@@ -1,7 +1,7 @@
-"""How rows are stored. Only this module knows, and what it is made of: `rows`, `blocks` and
-`jobtable` for jobs. Reducers and views go through it.
+"""The container of all replicated tables, with the rows of schedules and the counters of jobs.
 
-No row is tracked by the cyclic collector, see `rows`.
+Reducers and views reach rows through `Tables`. No row is tracked by the cyclic garbage collector:
+see `jobs.storage.rows`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ from cluster.machine.workflows.table import WorkflowTable
 from cluster.plan import Plan
 from cluster.timerwheel import Timer
 
-__all__ = [  # what is passed on: nobody else needs to know where a job's row is made
+__all__ = [  # re-exported, so that other modules need not know the storage package
     "Block",
     "Job",
     "JobExtra",
@@ -79,15 +79,15 @@ __all__ = [  # what is passed on: nobody else needs to know where a job's row is
 
 T = TypeVar("T", bound=AnyTable)
 
-# In the order of their sections in snapshots, and of their counts in digests. Those of later levels
-# follow by level and name, so a new table needs no line here.
+# This order determines the sections of snapshots and the counts in digests. Other tables follow by
+# level and name, so a new table needs no entry here.
 FIRST_KINDS: tuple[type[AnyTable], ...] = (
     DeadLetters, Workers, Calendars, Controls, Openings, Keys, DependentTable, CallbackTable,
     Limits, Starts, Audit, WorkflowTable, Locks, JobKeys, Turns, Tenants, Checkpoints, Secrets,
     Events, SignOns, Breakers, Alerts, Channels, Incidents, PayloadKeys, ScheduleLinkTable,
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
-COUNTED_APART = 3  # so many of the first ones are not among `rare_counts`
+COUNTED_APART = 3  # the first three tables are not part of `rare_counts`
 _LEVELS = {kind: noun.level_of(kind) for noun in NOUNS for kind in noun.tables}
 _LATER = sorted(_LEVELS.keys() - {*FIRST_KINDS}, key=lambda kind: (_LEVELS[kind], kind.__name__))
 KINDS = (*FIRST_KINDS, *_LATER)
@@ -98,19 +98,20 @@ MADE_ALONE = [
 ]
 _SINCE = [_LEVELS[kind] for kind in KINDS]
 
-QUEUES_IDLE_MAX = 1_000  # idle queues are shown, but names made up per job must not pile up
+QUEUES_IDLE_MAX = 1_000  # idle queues stay listed, but one-off names must not accumulate
 
 
 class ManualRun(Struct, array_like=True, frozen=True, gc=False):
-    """Triggered by hand and not started yet."""
+    """A manually triggered run of a schedule that has not started yet."""
 
     nominal_ms: int
     changes: JobChanges
 
 
 class Backfill(Struct, gc=False):
-    """Occurrences of the past that shall run. `waiting` were not offered yet; `buffer` were, at
-    ticks, and wait for a run to end. `finished_ms` 0: it goes on."""
+    """A backfill of a schedule's past occurrences. Each tick takes occurrences from `waiting`.
+    Those in `buffer` were taken and wait for a run to end. `finished_ms` is 0 while the backfill is
+    active."""
 
     id: int
     overlap: str
@@ -128,7 +129,7 @@ class Backfill(Struct, gc=False):
 
 
 class Waiting(Struct, gc=False):
-    """Runs that a schedule may not start yet: nominal times, and runs asked for by hand."""
+    """The runs that a schedule cannot start yet: late, buffered, manual and backfilled ones."""
 
     late: array[int]
     buffer: array[int]
@@ -137,7 +138,8 @@ class Waiting(Struct, gc=False):
 
 
 def nominals(values: Iterable[int] = ()) -> array[int]:
-    """Eight bytes each, as thousands of schedules may have many."""
+    """Return nominal times as a compact array, because thousands of schedules may each have
+    many."""
     return array("q", values)
 
 
@@ -146,11 +148,14 @@ def new_waiting() -> Waiting:
 
 
 class ScheduleRow(Struct, gc=False):
-    """A recurring job. `next_fire_ms` is when the next occurrence is due, 0 when there is none or
-    it is paused; `next_nominal_ms` the time by which that occurrence is known.
+    """A schedule. `next_fire_ms` is when the next occurrence is due, or 0 if there is none or
+    the schedule is paused. `next_nominal_ms` is the planned time that identifies that
+    occurrence.
 
-    Every occurrence up to `accounted_ms` was launched or written down. `version` grows with each
-    definition. Without a timer a planned one is due: see `State.due_schedules`."""
+    Every occurrence up to `accounted_ms` was launched or recorded as not run. `version` grows
+    with each new definition. A schedule with a fire time and no timer is due: see
+    `State.due_schedules`.
+    """
 
     id: str
     spec: JobSpec
@@ -174,15 +179,15 @@ class ScheduleRow(Struct, gc=False):
     executions: int = 0  # launched by plan, on time or late
     version: int = 1
     changed_ms: int = 0
-    ended: str = ""  # why nothing is planned any more
+    ended: str = ""  # the reason why the schedule has ended
     next_nominal_ms: int = 0
     last_nominal_ms: int = 0
     accounted_ms: int = 0
     next_backfill_id: int = 1
     waiting: Waiting | None = None
-    recent: array[int] | None = None  # see `strip`
+    recent: array[int] | None = None  # the outcomes of the latest runs
     events: list[ScheduleEvent] | None = None
-    # Pairs, first and last: nominal times to come that ran already, while time was wrong.
+    # Pairs of first and last nominal time that already ran while the clock was ahead.
     ran_ahead: array[int] | None = None
 
 
@@ -199,28 +204,28 @@ class Totals(Struct, gc=False):
     fired: int = 0
     rejected_internal: int = 0
     revived: int = 0
-    uncancelled: int = 0  # lived again, as somebody took back what had ended them
+    uncancelled: int = 0  # cancelled jobs that an undo restored
     unskipped: int = 0
 
 
 class Tables:
-    """All rows of the cluster."""
+    """All tables of the replicated state, with the indexes and counters derived from them."""
 
     def __init__(self) -> None:
         self.jobs = JobTable()
         self.specs: dict[JobSpec, SpecRow] = {}
         self.queues = Ordered[str, QueueRow]()
         self.task_names: dict[str, TaskRow] = {}
-        # Those without a job, the one that has been so for longest first; None below REPAIRS.
+        # The queues without jobs, longest idle first. None below level REPAIRS.
         self.idle_queues: OrderedDict[str, None] | None = None
         self.schedules: SortedDict = SortedDict()  # schedule id -> ScheduleRow
         self.requests: dict[str, KeyRecord] = {}
         self.uniques: dict[str, UniqueRecord] = {}
-        # Live jobs by the schedule that launched them, also when that is gone: it may come back
-        # under the same name. Whoever goes through them sorts them: one may have been dead.
+        # The live jobs of each schedule, kept after its deletion because it may be recreated.
+        # Readers must sort the ids, because a replayed dead letter is added out of order.
         self.runs: dict[str, dict[int, None]] = {}
-        self.tenants_running: dict[str, int] = {}  # tasks of tenants as well
-        # Tables that see to themselves. Some are made of others.
+        self.tenants_running: dict[str, int] = {}  # running jobs per limited tenant or tenant task
+        # Tables that save, load and check themselves. Some depend on other tables.
         self.watched = Watched()
         self.stopping = StoppingJobs()
         self.dependents = DependentTable(self.watched)
@@ -239,7 +244,7 @@ class Tables:
         self._by_class.update(zip(MADE_ALONE, map(call, MADE_ALONE), strict=True))
         tables: list[AnyTable] = [*map(self._by_class.__getitem__, KINDS)]
         self.standalone = {table.section: table for table in tables}
-        # Those that are asked often, or from many places.
+        # Shortcuts to the most used tables.
         self.dead, self.workers, self.calendars = self[DeadLetters], self[Workers], self[Calendars]
         self.controls, self.limits, self.starts = self[Controls], self[Limits], self[Starts]
         self.access, self.keys, self.tenants = self[Openings], self[Keys], self[Tenants]
@@ -252,8 +257,8 @@ class Tables:
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
-        # Each counts in the digest from its own level on: releases that know more tables must come
-        # to the same digests as others until the cluster is raised.
+        # A table enters the digest only from its own level on, so that a release with more tables
+        # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_SINCE, tables, strict=True)][COUNTED_APART:]
         self._counted: list[Sized] = []
         self._counted_level = 0
@@ -264,14 +269,15 @@ class Tables:
         return table
 
     def rare_counts(self, level: int) -> list[int]:
-        """How many rows each table has that counts in the digest at this level."""
-        if level != self._counted_level:  # asked with every entry of the log
+        """Return the row count of each table that is part of the digest at this level."""
+        if level != self._counted_level:  # cached, because this is called often
             self._counted = [counted(table) for since, table in self.by_level if since <= level]
             self._counted_level = level
         return [*map(len, self._counted)]
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        """What expires by the second, prefixed by its table; but for keys of requests and jobs."""
+        """Yield the prefixed key and expiry time of every expiring row, except idempotency and
+        unique keys."""
         tables = (
             *(self.locks, self.events, self.workflows),
             *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
@@ -306,13 +312,13 @@ class Tables:
         return row
 
     def release_spec(self, row: SpecRow) -> None:
-        """One live job fewer has this spec."""
+        """Drop one job's reference to a spec, and forget the spec if that was the last one."""
         row.jobs -= 1
         if not row.jobs:
             self.forget_spec(row)
 
     def forget_spec(self, row: SpecRow) -> None:
-        """No live job points at this spec any more."""
+        """Remove a spec that no live job uses, and update its queue and task."""
         del self.specs[row.spec]
         queue, task = row.queue, row.task
         task.specs -= 1
@@ -325,35 +331,34 @@ class Tables:
             if len(self.queues) > QUEUES_IDLE_MAX:
                 del self.queues[queue.name]
             return
-        self._rest(queue)
+        self._mark_idle(queue)
         if len(self.idle_queues) > QUEUES_IDLE_MAX:
             oldest, _ = self.idle_queues.popitem(last=False)
             del self.queues[oldest]
 
-    def _rest(self, queue: QueueRow) -> None:
-        """It is the newest of those without a job; `queues` has them in this order, too, so that a
-        snapshot tells it."""
+    def _mark_idle(self, queue: QueueRow) -> None:
+        """Mark a queue as the most recently idle one. `queues` keeps this order too, so that a
+        snapshot preserves it."""
         assert self.idle_queues is not None
         self.idle_queues[queue.name] = None
-        # Its name is there before and after: pages need not hear of it.
+        # The set of names does not change, so the sorted index needs no update.
         dict.__setitem__(self.queues, queue.name, dict.pop(self.queues, queue.name))
 
     def order_idle_queues(self) -> None:
-        """From now on the one that is idle for longest is forgotten first. Members may differ in
-        what they know of the time before: the order of names is the same everywhere."""
+        """Start evicting idle queues oldest first. Members may disagree on the earlier order, so
+        the initial order is by name."""
         self.idle_queues = OrderedDict()
         for queue in [self.queues[name] for name in sorted(self.queues)]:
             if not queue.specs:
-                self._rest(queue)
+                self._mark_idle(queue)
 
     def load_idle_queues(self) -> None:
-        """From a snapshot, once all jobs are there."""
+        """Rebuild `idle_queues` after all jobs of a snapshot have been loaded."""
         idle = (name for name, queue in self.queues.items() if not queue.specs)
         self.idle_queues = OrderedDict.fromkeys(idle)
 
     def count_tenants(self) -> None:
-        """How many jobs run of each tenant, and of each task of one, that is limited; nobody else
-        is counted."""
+        """Recount the running jobs of each tenant and tenant task that has a limit."""
         counted = self.tenants_running = dict.fromkeys(self.limits.tenants, 0)
         for queue in self.queues.values() if counted else ():
             tenant, dot, _ = queue.name.partition(".")
@@ -365,7 +370,7 @@ class Tables:
             counted.update({name: running[name] for name in self.limits.own_tasks})
 
     def count_tenant(self, kind: SpecRow, step: int) -> None:
-        """Books `step` running jobs more of this kind, if its tenant or its task is limited."""
+        """Add `step` to the running counts of this spec's tenant and task, if they have limits."""
         tenant, dot, _ = kind.lane[0].partition(".")
         counted = self.tenants_running
         if not dot:
@@ -376,11 +381,11 @@ class Tables:
             counted[name] += step
 
     def count(self, row: Job, state: int, step: int) -> None:
-        """Book that `row` enters (+1) or leaves (-1) `state` in its queue's counts."""
+        """Update the queue's counts for a job that enters (+1) or leaves (-1) `state`."""
         self.count_kind(row.kind, state, step)
 
     def count_kind(self, kind: SpecRow, state: int, step: int) -> None:
-        """Book `step` rows of this kind more (or fewer) in `state`."""
+        """Add `step` to the number of jobs of this spec in `state`."""
         queue = kind.queue
         if state == lifecycle.READY:
             queue.ready += step

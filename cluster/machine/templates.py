@@ -1,7 +1,8 @@
-"""Templates: what jobs, schedules and workflows are made from, in versions.
+"""Versioned templates from which jobs, schedules and workflows are created.
 
-A version is its content, by a digest: who stores the same again gets the same version. The active
-one is that of the latest activation, so a rollback is one more activation and forgets nothing.
+A version is identified by the digest of its content, so storing the same content again gives the
+same version. The latest activation determines the active version. A rollback is one more activation
+and deletes nothing.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-VERSIONS_MAX = 100  # of a template, beside those with a tag and the active one
-KEPT_BYTES_MAX = 4 << 20  # of the versions of one template
+VERSIONS_MAX = 100  # per template, not counting tagged versions and the active one
+KEPT_BYTES_MAX = 4 << 20  # for all versions of one template
 ACTIVATIONS_MAX = 100
 TAGS_MAX = 100
 SHARED_MAX = 100
-BYTES_MAX = 256 << 20  # of all: they lie in the memory of every node
-BYTES_SHARE = 4 << 20  # that each tenant can have beyond that limit
+BYTES_MAX = 256 << 20  # for all templates, which every node keeps in memory
+BYTES_SHARE = 4 << 20  # guaranteed to each tenant beyond that limit
 ROW_BYTES = 500
 
 Text = Annotated[str, Meta(max_length=1_000)]
@@ -61,8 +62,8 @@ class Activation(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Template(Struct, array_like=True, frozen=True, gc=False):
-    """`versions` and `activations` have the oldest first, `tags` the number that each stands for.
-    `shared` are tenants that may use it; `*`: all."""
+    """A template. `versions` and `activations` are oldest first, and `tags` maps tags to version
+    numbers. `shared` lists the tenants that may use the template, or `*` for all."""
 
     name: Name
     versions: tuple[TemplateVersion, ...] = ()
@@ -73,7 +74,7 @@ class Template(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def active(self) -> int:
-        """The number of the version that is used; 0: none is yet."""
+        """The number of the active version, or 0 if none was activated yet."""
         return self.activations[-1].number if self.activations else 0
 
     def version(self, number: int) -> TemplateVersion | None:
@@ -85,9 +86,10 @@ class Template(Struct, array_like=True, frozen=True, gc=False):
 
 
 class StoreTemplate(Struct, array_like=True, frozen=True, gc=False, tag=150):
-    """Have a version with this content, and unless `is_draft` use it from now on. Unless it is 0,
-    `expected` must be the active version. `source`: an application that brings its templates at
-    every start. A tag of this name tells what it has brought last, which changes nothing again."""
+    """Store a version and activate it, unless `is_draft`. A nonzero `expected` must equal the
+    active version. `source` names an application that stores its templates at every start. A tag
+    of that name marks the version that it stored last, and storing that version again changes
+    nothing."""
 
     name: Name
     digest: str
@@ -108,7 +110,8 @@ class ActivateTemplate(Struct, array_like=True, frozen=True, gc=False, tag=151):
 
 
 class TagTemplate(Struct, array_like=True, frozen=True, gc=False, tag=152):
-    """Let a tag stand for a version, which is kept as long as it does; 0: for none."""
+    """Point a tag at a version, which protects the version from pruning. Number 0 removes the
+    tag."""
 
     name: Name
     tag: Name
@@ -121,18 +124,18 @@ class ShareTemplate(Struct, array_like=True, frozen=True, gc=False, tag=153):
 
 
 class DeleteTemplate(Delete, array_like=True, frozen=True, gc=False, tag=154):
-    """`expected_version` is the active one."""
+    """Delete a template. `expected_version` refers to the active version."""
 
 
 class Templates(NamedRows[Template]):
-    """Their rows may be large, so a record of a snapshot has as many as fit."""
+    """The table of templates. Rows may be large, so snapshot records are limited by size."""
 
     section, record, rows_max = "templates", list[Template], 10_000
 
     def __init__(self) -> None:
         super().__init__()
         self.bytes = Usage()
-        self.shared = SortedSet()  # names of those that others may use
+        self.shared = SortedSet()  # names of the templates that are shared with tenants
 
     def put(self, row: Template) -> None:
         old = self.find(row.name)
@@ -152,7 +155,8 @@ class Templates(NamedRows[Template]):
         return lists_by_weight(self.rows(), _weight)
 
     def skip_versions(self, count: int) -> None:
-        """A version is known by its content as well."""
+        """Do nothing after a restore, because a template version is also identified by its
+        content."""
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self.rows()]:
@@ -190,7 +194,8 @@ def _activated(row: Template, activation: Activation) -> Template:
 
 
 def _pruned(row: Template) -> Template:
-    """Without the oldest versions that are too many or too large, but for those that are used."""
+    """Return the template without the oldest versions that exceed the limits. Active and tagged
+    versions are kept."""
     used, kept, size = {row.active, *row.tags.values()}, list[TemplateVersion](), 0
     for each in reversed(row.versions):
         size += len(each.content)
@@ -216,7 +221,7 @@ def store_template(state: State, command: StoreTemplate, effects: Effects) -> Re
     known = next((each for each in old.versions if each.digest == command.digest), None)
     row, number = old, known.number if known is not None else 0
     if known is not None and old.tags.get(command.source) == number:
-        return DONE  # somebody may have gone back since
+        return DONE  # keeps any rollback that was made since
     if known is None:
         number = old.versions[-1].number + 1 if old.versions else 1
         new = TemplateVersion(number, command.digest, command.content, state.now_ms, command.by)
@@ -284,7 +289,8 @@ def delete_template(state: State, command: DeleteTemplate, effects: Effects) -> 
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Its templates go, and what others share with it: there may be another tenant of its name."""
+    """Delete a deleted tenant's templates and its access to shared ones, because its name may be
+    reused."""
     yield from forget_named(Templates)(state, tenant, effects)
     table = templates(state)
     for row in map(table.find, [*table.shared]):

@@ -1,4 +1,4 @@
-"""The feature level: it is raised when all members know the next one, and never goes back."""
+"""Raises the cluster's feature level and migrates the state to it. The level never decreases."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from cluster.machine.workflows.waiting import bound_pause
 
 @reduces(RaiseLevel)
 def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
-    """Whether this release knows the level is not for the machine to say: all members must book the
-    same. One that does not know it stops before it applies anything more."""
+    """Raise the level without checking that this release supports it, because all members must
+    apply the same change. A member that does not support the level stops before its next entry."""
     if state.level < REPAIRS <= command.level:
-        state.leaps = ((0, state.now_ms),)  # nobody wrote down what was before
-        state.tables.order_idle_queues()  # nor this
+        state.leaps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
+        state.tables.order_idle_queues()  # nor was this order
     if state.level < SHARING <= command.level:
-        for row in state.tables.schedules.values():  # definitions may have gone back behind it
+        # a new definition may have lowered `accounted_ms`
+        for row in state.tables.schedules.values():
             row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
     if state.level < CORRECTIONS <= command.level:
         state.tables.job_keys.count_anew(state.tables)  # corrected costs left wrong numbers
@@ -32,7 +33,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
     was, state.level = state.level, max(state.level, command.level)
     if was < HOLDS <= state.level:
         for flow in state.tables.workflows.by_id.values():
-            bound_pause(state, flow)  # no timer ended pauses before
+            bound_pause(state, flow)  # pauses had no timer before
         give_keys(state)
     if was < ISOLATION <= state.level:
         retention.take_over(state)

@@ -1,7 +1,7 @@
-"""Read-only views of the state, for the API edge. Nobody else's rows leave this package.
+"""Read-only views of the state for the API.
 
-Times are epoch ms, 0 means none. A finished job's view is built from the node's history by the
-edge; here are live jobs and dead letters.
+Times are epoch milliseconds, and 0 means none. These views cover live jobs and dead letters. The
+API builds the views of other finished jobs from the node's history.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from cluster.machine.workers.table import (
 
 
 class JobView(Struct, gc=False):
-    """A job, live or finished."""
+    """A read-only copy of a live or finished job, with the reasons why it may be waiting."""
 
     id: int
     spec: JobSpec
@@ -77,24 +77,24 @@ class JobView(Struct, gc=False):
     expires_at_ms: int = 0
     deadline_ms: int = 0
     attempts: list[Attempt] | None = None
-    # Of a job that is ready: what keeps it from workers.
-    is_offered: bool = True  # False: no registered worker takes its queue and name
+    # For a ready job, these fields say what keeps it from starting.
+    is_offered: bool = True  # False: no registered worker serves its queue and task
     is_queue_paused: bool = False
     is_name_paused: bool = False
-    is_queue_full: bool = False  # as many run, or have started, as its limit lets
+    is_queue_full: bool = False  # its concurrency or rate limit is reached
     is_name_full: bool = False
     is_key_full: bool = False
-    is_broken: bool = False  # a breaker holds it back
+    is_broken: bool = False  # a circuit breaker is open
     is_tenant_full: bool = False
     keys: tuple[JobKey, ...] = ()
-    wants: Wants | None = None  # of its worker
-    locks: tuple[str, ...] = ()  # only of a job that is looked up alone
-    unmet: str = ""  # why no registered worker can ever meet that
+    wants: Wants | None = None  # what it requires of its worker
+    locks: tuple[str, ...] = ()  # set only when a single job is looked up
+    unmet: str = ""  # why no registered worker can meet `wants`
     is_room: bool = True  # False: all workers that could take it are full
-    needs_lock: bool = False  # it is scheduled for when the locks are free that it needs
-    is_away: bool = False  # its function waits without a worker
+    needs_lock: bool = False  # it waits for locks
+    is_away: bool = False  # its durable function is suspended
     notes: bytes = b""
-    spent: Spent | None = None  # None: nobody said a price
+    spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()
 
 
@@ -107,28 +107,28 @@ class QueueView(Struct, gc=False):
 
 
 class JobFilter(Struct, frozen=True, gc=False):
-    """Empty string: any."""
+    """The criteria for listing jobs. An empty string matches anything."""
 
     status: str = ""
     queue: str = ""
     name: str = ""
     tag: str = ""
-    schedule_id: str = ""  # this and the next one: see `fits`, as they are no matter of the kind
+    schedule_id: str = ""  # this and the next field are not in the spec: see `fits`
     created_before_ms: int = 0
-    queues: SomeQueues | None = None  # those of who asks; None: all
-    tags: frozenset[str] = frozenset()  # one of them; none: any
+    queues: SomeQueues | None = None  # the queues that the caller may see; None: all
+    tags: frozenset[str] = frozenset()  # a job needs any one of these; empty: no condition
     notes: Search | None = None
 
     def is_of(self, queue: str) -> bool:
         return self.queue in ("", queue) and (self.queues is None or self.queues.have(queue))
 
     def fits(self, created_ms: int, schedule_id: str) -> bool:
-        """Whether a job that `wants` has found passes the rest of the filter."""
+        """Return whether a job passes the criteria that `wants` cannot check from its spec."""
         is_old = not self.created_before_ms or created_ms < self.created_before_ms
         return is_old and self.schedule_id in ("", schedule_id)
 
     def live_states(self) -> set[int]:
-        """The states of live jobs that it wants."""
+        """Return the states of live jobs that match the status criterion."""
         found = {s for s, status in lifecycle.STATUS.items() if self.status in ("", status)}
         return set() if all(map(lifecycle.is_finished, found)) else found
 
@@ -169,9 +169,9 @@ def _live(job: Job) -> JobView:
         view.nominal_ms, view.expires_at_ms = extra.nominal_ms, extra.expires_at_ms
         view.deadline_ms = extra.deadline_ms
         if extra.attempts:
-            view.attempts = list(extra.attempts)  # the row's own list grows
-            # Released attempts carry no error; the last one that does is what went wrong. A worker
-            # may leave the type empty.
+            view.attempts = list(extra.attempts)  # copied, because the row's list grows
+            # Show the last attempt that has an error. Released attempts have none, and a worker may
+            # leave the type empty.
             failed = (a for a in reversed(extra.attempts) if a.error_type or a.error_message)
             last = next(failed, None)
             if last is not None:
@@ -188,7 +188,7 @@ def _dead(dead: DeadJob) -> JobView:
 
 
 def job(state: State, job_id: int) -> JobView | None:
-    """A live job or dead letter; None when it is neither."""
+    """Return the view of a live job or dead letter, or None for any other id."""
     row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
     if row is None and dead is None:
         return None
@@ -213,13 +213,14 @@ def _with_locks(state: State, view: JobView) -> JobView:
 
 
 def key_holder(state: State, unique_key: str) -> int:
-    """The job that has a unique key as it is stored, 0 if it is free."""
+    """Return the id of the job that holds a unique key (in its stored form), or 0 if the key is
+    free."""
     record = state.tables.uniques.get(unique_key)
     return 0 if record is None else record.job_id
 
 
 def is_known(state: State, job_id: int) -> bool:
-    """Whether the id was ever given."""
+    """Return whether the cluster has ever issued this id."""
     return 0 < job_id < state.next_job_id
 
 
@@ -232,18 +233,20 @@ def jobs(
 
 
 def jobs_of(state: State, ids: Iterable[int], wanted: JobFilter) -> list[JobView]:
-    """Those of these jobs that live and match."""
+    """Return the views of the given jobs that are live and match the filter."""
     rows = (row for i in ids if (row := state.tables.jobs.get(i)) is not None)
     return [_live(row) for row in rows if wanted.matches(row.state, row.kind.spec)]
 
 
 def is_over(state: State, job_id: int) -> bool:
-    """Whether nothing but the history may know the job."""
+    """Return whether the job is neither live nor a dead letter, so that only the history may have
+    it."""
     return job_id not in state.tables.jobs and job_id not in state.tables.dead
 
 
 def known_of(state: State, ids: Iterable[int], wanted: JobFilter) -> dict[int, JobView | None]:
-    """Of these jobs those that live or are dead letters; None: one that does not match."""
+    """Map each of these ids that is live or a dead letter to its view, or to None if it does not
+    match."""
     found: dict[int, JobView | None] = {}
     for job_id in ids:
         row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
@@ -269,8 +272,8 @@ def dead_jobs(state: State, wanted: JobFilter, before_id: int, limit: int) -> li
 
 
 def dead_mark(state: State) -> tuple[int, ...]:
-    """A cache key that changes whenever the dead letters do. The totals tell a state that was
-    loaded from a snapshot from an earlier one at the same address."""
+    """Return a cache key that changes whenever the dead letters do. The totals distinguish a state
+    loaded from a snapshot from an earlier state at the same memory address."""
     totals, dead = state.totals, state.tables.dead
     return id(state), dead.changes, totals.failed, totals.revived, len(dead)
 
@@ -286,10 +289,10 @@ def schedule_runs(
     before_id: int = 0,
     limit: int | None = None,
 ) -> list[JobView]:
-    """Live jobs that a schedule launched (for one nominal time) with ids below `before_id` (0: from
-    the newest), newest first. Those that ended are in the node's history."""
+    """Return a schedule's live runs with ids below `before_id` (0: no bound), newest first,
+    optionally for one nominal time. Finished runs are in the node's history."""
     jobs, ids = state.tables.jobs, state.tables.runs.get(schedule_id, ())
-    live = (i for i in sorted(ids, reverse=True) if i in jobs)  # others are being stopped
+    live = (i for i in sorted(ids, reverse=True) if i in jobs)  # skips runs that are stopping
     rows = (jobs[i] for i in live if not before_id or i < before_id)
     wanted = (
         row for row in rows if row.extra is not None and nominal_ms in (None, row.extra.nominal_ms)
@@ -303,10 +306,10 @@ def live_counts(
     sees: Callable[[str], bool] = lambda queue: True,
     kinds: Kinds | None = None,
 ) -> tuple[int, int]:
-    """How many jobs of these queues, names and tags are pending, and how many run. Only queues that
-    `sees` is true for."""
+    """Return the numbers of pending and running jobs that match the filter's queue, task and tag.
+    Only queues for which `sees` is true are counted."""
     tables = state.tables
-    if not wanted.name and not wanted.tag:  # queues are counted
+    if not wanted.name and not wanted.tag:  # the queues' own counters suffice
         names = [wanted.queue] if wanted.queue else tables.queues
         rows = [queue(state, name) for name in names if sees(name)]
         pending = sum([row.scheduled + row.ready + row.retrying for row in rows])
@@ -326,7 +329,7 @@ def queues(state: State) -> list[QueueView]:
 
 
 def queue(state: State, name: str) -> QueueView:
-    """The counts of a queue; zeros if nobody has used it."""
+    """Return the job counts of a queue, which are zero for an unknown queue."""
     row = state.tables.queues.get(name)
     if row is None:
         return QueueView(name, 0, 0, 0, 0)
@@ -338,7 +341,7 @@ def control(state: State, kind: Kind, name: str) -> Control:
 
 
 def opening(state: State) -> Opening | None:
-    """None while access control is off."""
+    """Return the record of when access control was turned on, or None while it is off."""
     return state.tables.access.opening
 
 
@@ -351,12 +354,13 @@ def limit(state: State, subject: Subject) -> Limit:
 
 
 def breaker(state: State, subject: Subject) -> Breaker | None:
-    """What is known of the failures of a task name, or of a value of a key."""
+    """Return the circuit breaker of a task or key value, or None if it has no failures and is
+    closed."""
     return state.tables.breakers.find(breaker_of(subject))
 
 
 def has_task(state: State, name: str) -> bool:
-    """Whether a job has this name, a worker offers it, or something is said of it."""
+    """Return whether a task is known: it has live jobs, a worker, settings or a declaration."""
     tables = state.tables
     return (
         name in tables.task_names
@@ -368,13 +372,13 @@ def has_task(state: State, name: str) -> bool:
 
 
 def has_breakers(state: State) -> bool:
-    """Whether it matters that what a job calls is down."""
+    """Return whether any circuit breaker is configured or has a row."""
     tables = state.tables
     return tables.limits.breakers > 0 or len(tables.breakers) > 0
 
 
 def running_with(state: State, subject: Subject) -> int:
-    """How many jobs run that have this value of a key."""
+    """Return the number of running jobs with this key value."""
     return state.tables.job_keys.runs(subject)
 
 
@@ -383,7 +387,7 @@ def tenant(state: State, name: str) -> Tenant:
 
 
 def schedules_named(state: State, prefix: str) -> int:
-    """How many schedules have an id that begins like this."""
+    """Return the number of schedules whose id starts with `prefix`."""
     found = state.tables.schedules.irange(prefix, prefix + "\U0010ffff")
     return sum(1 for _ in found)
 
@@ -398,8 +402,8 @@ def audit(state: State) -> Audit:
 
 
 def queue_counts(state: State) -> Callable[[], list[QueueView]]:
-    """As `queues`, to be called in a thread: the loop may have ten thousands of them, and changes
-    their counts meanwhile."""
+    """Return a function that computes `queues` in another thread. There may be ten thousand queues,
+    and the event loop may change their counts meanwhile."""
     rows = list(state.tables.queues.values())
     return lambda: [QueueView(q.name, q.scheduled, q.ready, q.retrying, q.running) for q in rows]
 
@@ -414,12 +418,13 @@ def pending_in_queue(state: State, name: str) -> int:
 
 
 def job_count(state: State) -> int:
-    """All live jobs."""
+    """Return the number of live jobs."""
     return len(state.tables.jobs)
 
 
 def jobs_by_status(state: State) -> dict[str, int]:
-    """How many jobs are in each; one that was brought back is no longer among those that ended."""
+    """Return the number of jobs in each status. A replayed or restored job no longer counts as
+    ended."""
     totals = state.totals
     pending = running = 0
     for queue in state.tables.queues.values():

@@ -1,4 +1,5 @@
-"""What is said of the cluster as a whole: its feature level, its life and its time."""
+"""Commands for the cluster as a whole: raise the feature level, start after a restore, set time
+back."""
 
 from __future__ import annotations
 
@@ -18,15 +19,15 @@ IDS_SKIPPED_MAX = 1 << 40
 
 
 class RaiseLevel(Struct, array_like=True, frozen=True, gc=False, tag=28):
-    """All members know this feature level: from now on what it brought may be used."""
+    """Raise the feature level. The leader proposes this once all members support the level."""
 
     level: Count
 
 
 class BeginLife(Struct, array_like=True, frozen=True, gc=False, tag=29):
-    """A cluster was restored, and this is its first leader: what an earlier life has given out, or
-    another one that began with the same backup, is none of this one's. Ids of jobs and workers skip
-    `ids`; versions, and attempts of jobs that came with the backup, go on behind `counts`."""
+    """Start a new incarnation after a restore, with numbers that differ from those of the old
+    cluster and of other restores. Job and worker ids skip ahead by `ids`. Versions, and the attempt
+    numbers of jobs from the backup, skip ahead by `counts`."""
 
     ids: Annotated[int, Meta(ge=0, le=IDS_SKIPPED_MAX)]
     counts: Count
@@ -44,14 +45,14 @@ class BeginFencedLife(Struct, array_like=True, frozen=True, gc=False, tag=223):
 
 
 class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
-    """Replicated time had run ahead of the true one: it goes on from `to_ms`. `setbacks` is how
-    often that was done before, so that whoever says it twice does it once."""
+    """Set replicated time back to `to_ms` after it ran ahead of real time. `setbacks` is the number
+    of earlier corrections, so a repeated command takes effect only once."""
 
     to_ms: Ms
     setbacks: Count
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     opening = state.tables.access.opening
     grace_ms = opening.grace_until_ms if opening is not None else 0
     return "cluster", {"level": state.level, "now_ms": state.now_ms, "grace_until_ms": grace_ms}
@@ -64,5 +65,5 @@ NOUN = Noun(
     commands=(BeginLife, BeginFencedLife),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=("incarnation.beginning", "time.correction", "upgrade"),
-    look=_look,
+    look=_audit_view,
 )

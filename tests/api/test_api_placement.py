@@ -20,7 +20,7 @@ async def test_a_job_that_no_worker_could_take_is_told_so_at_once(api: Api) -> N
     jobs = [{"name": "t"}, wanted, wanted, {"name": "t", "requires": {"zone": "us"}}]
     batch = (await api("POST", "/v1/jobs/batch", jobs)).json
     assert len(batch["warnings"]) == 2
-    assert "zone=us, and those that are there have zone=eu" in batch["warnings"][1]
+    assert "zone=us, and the available workers have zone=eu" in batch["warnings"][1]
     assert [str(job.job_id) for job in await worker.take()] == batch["ids"][:1]
     why = await api.get(f"/v1/jobs/{answer['id']}/why")
     assert why["obstacles"][0]["detail"] == answer["placement"]["unmet"]

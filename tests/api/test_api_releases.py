@@ -17,7 +17,7 @@ async def test_a_job_waits_for_its_release_until_somebody_lets_others_take_it(ap
     assert [str(each.job_id) for each in await worker.take()] == [plain]
     why = await api.get(f"/v1/jobs/{job}/why")
     assert why["explanation"] == (
-        "no worker of release 4f2c yet; those that are there have 3a1b: `quorate jobs change "
+        "no worker of release 4f2c yet; the available workers have 3a1b: `quorate jobs change "
         f"{job} --release any` lets other workers take the job, and after 60 min without such "
         "a worker it fails"
     )

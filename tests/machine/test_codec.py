@@ -96,9 +96,9 @@ def test_what_is_no_batch_is_a_decode_error(entry: bytes) -> None:
 
 
 def test_columns_of_different_lengths_cannot_be_made() -> None:
-    with pytest.raises(ValueError, match="columns of 2 and 1 rows"):
+    with pytest.raises(ValueError, match="columns differ in length: 2 and 1 rows"):
         c.ReleaseJobs(1, [1, 2], [1])
-    with pytest.raises(ValueError, match="columns of 0 and 1 rows"):
+    with pytest.raises(ValueError, match="columns differ in length: 0 and 1 rows"):
         c.JobGroup(JobSpec("mail"), [], unique_keys=["k"])
 
 

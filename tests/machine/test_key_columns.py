@@ -41,5 +41,5 @@ def test_columns_and_sets_lead_to_the_same_state(names: tuple[str, ...], jobs: i
 
 def test_columns_that_do_not_fit_cannot_be_read() -> None:
     for names, columns in ((("a",), []), (("a", "b"), [["x"], ["y", "z"]])):
-        with pytest.raises(ValueError, match="columns of"):
+        with pytest.raises(ValueError, match="columns differ in length"):
             KeyColumns(names, columns)

@@ -24,7 +24,7 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """While others change the tables, also between the steps of a search."""
     monkeypatch.setattr(ordered, "PORTION", 5)
-    monkeypatch.setattr(ordered, "NEWS_MIN", 10)
+    monkeypatch.setattr(ordered, "PENDING_MIN", 10)
     rng = random.Random(seed)
     tables = [Ordered[str, int](), Ordered[str, int]()]
 
@@ -68,9 +68,9 @@ def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_changes_are_not_noted_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Ordered[str, int]()
     run(names_after([table], "", 2))
-    for n in range(3 * ordered.NEWS_MIN):
+    for n in range(3 * ordered.PENDING_MIN):
         table[str(n)] = n
         del table[str(n)]
-    assert table._news is None
+    assert table._pending is None
     table["a"] = 1
     assert run(names_after([table], "", 2)) == ["a"]

@@ -1,6 +1,7 @@
-"""Log entries with thousands of jobs that are all different, decoded in steps.
+"""Decodes very large log entries incrementally, so that the event loop stays responsive.
 
-Such a submission has a group for each job. Everything else is decoded at once, each command.
+Only submissions with many groups (jobs with differing options) are split. Any other command is
+decoded in one piece.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Submission = SubmitJobs | SubmitMixed | SubmitLinked
 
 
 class _RawSubmission(Struct, array_like=True, frozen=True, gc=False):
-    """Any command of SUBMISSIONS, with groups that nobody has looked at."""
+    """Any command in SUBMISSIONS, with its groups still encoded."""
 
     tag: int
     groups: list[Raw]
@@ -43,7 +44,7 @@ class _RawSubmission(Struct, array_like=True, frozen=True, gc=False):
     request_ttl_ms: Ms = 0
 
 
-# By their tags, with how each of their groups is decoded.
+# Maps the tag of each submission command to its class and the decoder of its groups.
 SUBMISSIONS: dict[object, tuple[type[Submission], Callable[[Raw], JobGroup]]] = {
     1: (SubmitJobs, msgspec.msgpack.Decoder(JobGroup).decode),
     61: (SubmitMixed, msgspec.msgpack.Decoder(MixedGroup).decode),
@@ -53,13 +54,13 @@ _decode_submission = msgspec.msgpack.Decoder(_RawSubmission).decode
 
 
 def decode_in_steps(data: bytes) -> Steps[Batch]:
-    """As `decode_batch`, as a generator that yields between parts of the entry."""
+    """Decode a batch like `decode_batch`, but yield between the parts of a large entry."""
     if len(data) <= LARGE_BYTES:
         return decode_batch(data)
     try:
         batch = decode_raw_batch(data)
     except (msgspec.MsgspecError, RecursionError):
-        return decode_batch(data)  # which says what is wrong
+        return decode_batch(data)  # raises the proper error
     if all(len(raw) <= LARGE_BYTES for raw in batch.commands):
         return decode_batch(data)
     commands: list[Command | Unreadable] = []
@@ -71,7 +72,8 @@ def decode_in_steps(data: bytes) -> Steps[Batch]:
 
 
 def _decode_large(raw: Raw) -> Steps[Submission | None]:
-    """None for what is to be decoded at once."""
+    """Decode a large submission in chunks. Returns None for a command that should be decoded
+    whole."""
     if len(raw) <= LARGE_BYTES:
         return None
     try:

@@ -1,7 +1,6 @@
-"""Things that are known by name and by nothing else: a table of frozen rows, with the two commands
-that store and delete one.
+"""Support for simple named resources: a table of immutable rows with a put and a delete command.
 
-`tests/machine/a_new_noun.py` is the whole module of one.
+`tests/machine/a_new_noun.py` is a complete example.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-# Longer than what is taken from users, as those of tenants begin with the tenant.
+# Longer than the API allows, because the stored name starts with the tenant's name.
 Name = Annotated[str, Meta(min_length=1, max_length=250)]
 Row = TypeVar("Row", bound=Struct)
 
 
 class NamedRows(Rows[str, Row]):
-    """Rows in the order of their names. The table holds `rows_max` rows, and beyond that limit each
-    tenant still has room for `rows_share` rows of its own: see `shares`."""
+    """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
+    room for `rows_share` rows of its own: see `shares`."""
 
     rows_max: ClassVar[int]
     rows_share: ClassVar[int] = 500
@@ -60,21 +59,22 @@ class NamedRows(Rows[str, Row]):
         self.usage.add(prefix_owner(name), -1)
 
     def skip_versions(self, count: int) -> None:
-        """Clients of another life of the cluster may know the versions that would come next."""
+        """Advance all versions after a restore, because clients of the old cluster may hold the
+        next ones."""
         rows: list[Any] = [*self.rows()] if "version" in self.row.__struct_fields__ else []
         for row in rows:
             self.put(replace(row, version=row.version + count))
 
     def page(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """The next rows whose names have this beginning, after another name."""
+        """Return up to `limit` rows whose names start with `prefix` and sort after `after`."""
         names = self.by_name.irange(max(prefix, after), inclusive=(after < prefix, True))
         found = islice(takewhile(lambda name: name.startswith(prefix), names), limit)
         return [self._rows[name] for name in found]
 
 
 class Put(Struct, Generic[Row], array_like=True, frozen=True, gc=False):
-    """Create a row, or replace the one of its name, whose version must be `expected_version` unless
-    that is 0. Its version and its time are the machine's to say."""
+    """Create or replace a row. A nonzero `expected_version` must equal the current version. The
+    state machine sets the new row's `version` and `changed_ms`."""
 
     row: Row
     expected_version: Count = 0
@@ -98,8 +98,8 @@ def named_noun(
     delete: type[Delete],
     **more: Any,
 ) -> Noun:
-    """A noun that these two commands change, and nothing else. Its rows have a `name`, a `version`
-    and a `changed_ms`; `more` are other fields of `Noun`."""
+    """Declare a resource type that only a put and a delete command change, and register their
+    reducers. Its rows need `name`, `version` and `changed_ms`. `more` is passed on to `Noun`."""
 
     @reduces(put)
     def put_row(state: State, command: Put[Any], effects: Effects) -> Result:
@@ -147,7 +147,8 @@ def named_refusals(
 
 
 def forget_named(table: type[Any]) -> Forget:
-    """Deletes the rows whose names begin with the tenant's."""
+    """Return a function that deletes a tenant's rows, which are those with the tenant's name
+    prefix."""
 
     def forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         rows = state.tables[table]

@@ -1,7 +1,7 @@
-"""What is known of a kind of thing that the cluster replicates, said once, beside its rows.
+"""Defines `Noun`, the declaration of a replicated resource type such as jobs, locks or calendars.
 
-From there follow its tables, which commands the log may hold at which feature level, what the audit
-trail tells, what goes with a deleted tenant, and how refusals are worded.
+The declaration lists the type's tables and commands with their feature levels, its audit entries,
+its clean-up when a tenant is deleted, and its error messages.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-# What the audit trail calls the thing that a command is about, and what is shown of it.
+# Returns the name of a command's target in the audit trail, and the values to show for it.
 Look: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
 Forget: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
 
@@ -32,28 +32,27 @@ def all_but_name(row: Any) -> dict[str, Any]:
 
 
 class Noun(Struct, frozen=True, kw_only=True):
-    """`level` is the feature level that brought it: from there on its commands may be written, and
-    its tables count in the digest of the state. `later` has by level what came afterwards: tables,
-    commands, and fields of commands as `Command.field`.
+    """The declaration of one replicated resource type.
 
-    `audited` are the commands that people give, with what the audit trail says that they do, and
-    `commands` all others. Their reducers stand beside them, or in the modules `reducers`.
-
-    `look` is asked before and after each audited command. Without it the thing is the row of the
-    first table that has the command's `name`, of which `shown` is told.
-
-    `of_tenants` are the words of the audit trail before the names of things, where these begin with
-    the tenant's, and `tenants` those before the name of a tenant itself. `forget` deletes what a
-    tenant had, in steps.
-
-    `sealed` names the fields in which tenants say what is encrypted under their keys before the log
-    has it: JSON as bytes, text, conditions, or tuples of these. If the command carries a row, they
-    are fields of that row. They are encrypted from the feature level `sealed_since` on, because
-    older members would not decrypt them. What is in jobs takes more than that, see
-    `cluster/actors/payloads/sealing.py`.
-
-    `refusals` are the codes and the wording for clients, of refusals that mean something special
-    here."""
+    Attributes:
+        level: The feature level from which its commands may be proposed and its tables are part
+            of the digest.
+        later: Tables, commands and fields (as `Command.field`) that were added at later levels.
+        commands: The commands that are not audited.
+        audited: The commands that users issue, each with its verb in the audit trail.
+        reducers: The modules with reducers that are not defined next to their commands.
+        look: Describes the target before and after each audited command. By default the target
+            is the row of the first table with the command's `name`, described by `shown`.
+        of_tenants: The words that precede a tenant-prefixed name in the audit trail.
+        tenants: The words that precede the name of a tenant itself.
+        forget: A generator that deletes a tenant's data.
+        sealed: The fields that are encrypted with the tenant's key before they enter the log:
+            JSON as bytes, text, conditions, or tuples of these. If the command carries a row,
+            they are fields of that row. For jobs see `cluster/actors/payloads/sealing.py`.
+        sealed_since: The feature level from which they are encrypted, because older members
+            would not decrypt them.
+        refusals: The API's error code and message for refusals that are specific to this type.
+    """
 
     name: str
     level: int
@@ -79,5 +78,5 @@ class Noun(Struct, frozen=True, kw_only=True):
         return f"{self.name} {command.name}", None if row is None else self.shown(row)
 
     def level_of(self, kind: type[Any]) -> int:
-        """From where on this table or command of it counts."""
+        """Return the feature level that introduced this table or command."""
         return next((level for level, names in self.later.items() if kind in names), self.level)

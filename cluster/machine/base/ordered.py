@@ -1,7 +1,7 @@
-"""Tables that can tell their keys in order, from any of them on: what lists with pages ask for.
+"""A dict with a lazily built sorted index of its keys, for paginated lists.
 
-Nothing is kept until somebody asks. From then on the table notes which keys came or went, and the
-next who asks puts these in their places. So a page costs its rows, and a change next to nothing.
+The index is built on first use. After that the dict records which keys were added or removed, and
+the next reader merges them in. A page costs only its rows, and a write costs almost nothing.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from sortedcontainers import SortedList
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
-Search = Generator[None, None, T]  # others may run between its steps
+Search = Generator[None, None, T]  # a generator that yields to the event loop
 
 PORTION = 500
-NEWS_MIN = 1_000  # so many are noted at least, however small the table is
+PENDING_MIN = 1_000  # pending changes that are tolerated, however small the table is
 
 
 class Ordered(dict[K, V]):
-    """It changes by `table[key] = row`, `del` and `pop` alone, and is itself in the order in which
-    rows came."""
+    """A dict that can also iterate in key order. Modify it only with `table[key] = row`, `del` and
+    `pop`. Ordinary iteration is in insertion order."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._news: dict[K, None] | None = None  # came or went since somebody asked; None: nobody
+        self._pending: dict[K, None] | None = None  # keys to merge into the index; None: no index
         self._keys: Any = SortedList()
 
     def __setitem__(self, key: K, row: V) -> None:
-        if self._news is not None and key not in self:
+        if self._pending is not None and key not in self:
             self._note(key)
         super().__setitem__(key, row)
 
@@ -45,39 +45,40 @@ class Ordered(dict[K, V]):
         return super().pop(key, *default)
 
     def _note(self, key: K) -> None:
-        if self._news is None:
+        if self._pending is None:
             return
-        self._news[key] = None
-        if len(self._news) > len(self) + NEWS_MIN:  # nobody asks any more
-            self._news = None
+        self._pending[key] = None
+        if len(self._pending) > len(self) + PENDING_MIN:  # the index is not being read
+            self._pending = None
             self._keys.clear()
 
     @property
     def is_settled(self) -> bool:
-        """Whether `since` knows all keys."""
-        return self._news is not None and not self._news
+        """Whether the sorted index is up to date, so that `since` may be used."""
+        return self._pending is not None and not self._pending
 
     def settle(self) -> Search[None]:
         while not self.is_settled:
-            if self._news is None:
-                self._news = dict.fromkeys(self)
-            some = list(islice(self._news, PORTION))
+            if self._pending is None:
+                self._pending = dict.fromkeys(self)
+            some = list(islice(self._pending, PORTION))
             for key in some:
-                del self._news[key]
+                del self._pending[key]
                 if key not in self:
                     self._keys.discard(key)
             self._keys.update([key for key in some if key in self and key not in self._keys])
-            if self._news:
+            if self._pending:
                 yield
 
     def since(self, first: K) -> Iterator[K]:
-        """The keys from this one on, in order; only until others run."""
+        """Iterate over the keys from `first` on, in order. The iterator is invalid after a
+        yield."""
         keys: Iterator[K] = self._keys.irange(first)
         return keys
 
 
 def settle(tables: Collection[Ordered[Any, Any]]) -> Search[None]:
-    """All of them at once: while one does, another may change."""
+    """Bring the indexes of all these tables up to date. One may change while another is updated."""
     while not all(table.is_settled for table in tables):
         for table in tables:
             yield from table.settle()
@@ -90,8 +91,8 @@ def names_after(
     beginnings: Iterable[str] = ("",),
     names: Iterable[str] = (),
 ) -> Search[list[str]]:
-    """The next names that any of these tables has: of those with one of the beginnings, and of
-    `names`."""
+    """Return up to `limit` sorted names after `place` from any of these tables. A name must start
+    with one of `beginnings` or be listed in `names`."""
     yield from settle(tables)
     ranges: list[Iterable[str]] = [sorted(n for n in names if any(n in table for table in tables))]
     for beginning in beginnings:

@@ -1,4 +1,4 @@
-"""The next rows of tables that may have a hundred thousand."""
+"""Pagination over large tables of queues, tasks and limits, without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 
 def first_by(rows: Sequence[T], key: Callable[[T], Any], limit: int) -> Search[list[T]]:
-    """The first `limit` in the order of their keys, which no table keeps. Those with the key None
-    are left out."""
+    """Return the first `limit` rows in the order of `key`, for which no index exists. Rows whose
+    key is None are omitted."""
     found: list[tuple[Any, T]] = []
     for start in range(0, len(rows), PORTION):
         keyed = [(key(row), row) for row in rows[start : start + PORTION]]
@@ -38,8 +38,8 @@ def known_queues(
     beginnings: Collection[str] = ("",),
     names: Collection[str] = (),
 ) -> Search[list[str]]:
-    """The names of queues that have jobs, had some not long ago, or have settings, as
-    `names_after`."""
+    """Return a page of the names of queues that have jobs, recently had jobs, or have settings. The
+    arguments are those of `names_after`."""
     tables = state.tables
     named = (tables.queues, tables.controls.queues, tables.limits.queues)
     return names_after(named, after, limit, beginnings, names)
@@ -53,7 +53,7 @@ def known_tasks(
     *,
     only_limited: bool = False,
 ) -> Search[list[str]]:
-    """The names of tasks that are paused, limited or declared, in order, after another one."""
+    """Return a page of the names of tasks that are paused, limited or declared."""
     limited = state.tables.controls.tasks, state.tables.limits.tasks
     tables = limited if only_limited else (*limited, declarations(state).tasks)
     return names_after(tables, after, limit, beginnings)
@@ -62,7 +62,7 @@ def known_tasks(
 def key_limits(
     state: State, prefix: str, after: tuple[str, str], limit: int
 ) -> Search[list[Limit]]:
-    """The limits of keys with this beginning, by key and value, those after another one."""
+    """Return a page of the limits on keys that start with `prefix`, sorted by key and value."""
     table = state.tables.limits.by_subject
     yield from settle([table])
     place = Subject("key", *after)

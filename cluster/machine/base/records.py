@@ -1,6 +1,6 @@
-"""How many rows of a table share a record of a snapshot.
+"""Splits the rows of a table into snapshot records of bounded size.
 
-A record is built and read as a whole, by a child or a peer that is short of memory already.
+A record is built and read whole, by a child process or a peer that may be short of memory.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ RECORD_BYTES_TARGET = 4 << 20
 
 
 def lists(rows: Iterable[Row]) -> Iterator[list[Row]]:
-    """Small rows, a fixed number to a record."""
+    """Yield the rows in lists of at most `ROWS_PER_RECORD`."""
     iterator = iter(rows)
     while chunk := list(islice(iterator, ROWS_PER_RECORD)):
         yield chunk
@@ -27,7 +27,7 @@ def lists_by_weight(
     weight: Callable[[list[Row]], int],
     target: int = RECORD_BYTES_TARGET,
 ) -> Iterator[list[Row]]:
-    """As `lists`, or fewer when they are large."""
+    """Yield the rows like `lists`, but halve any list whose weight exceeds `target`."""
     for chunk in lists(rows):
         yield from _halved(chunk, weight, target)
 

@@ -1,7 +1,6 @@
-"""What the machine is made of: which reducer books which command, and tables that stand by
-themselves.
+"""The registry that maps each command to its reducer, and the protocols that tables implement.
 
-What a new replicated thing takes is told in docs/understand/contribute.md.
+docs/understand/contribute.md explains how to add a replicated resource type.
 """
 
 from __future__ import annotations
@@ -40,7 +39,8 @@ REDUCERS: dict[type, Reducer] = {}
 def reduces(
     command: type[C],
 ) -> Callable[[Callable[[State, C, Effects], R]], Callable[[State, C, Effects], R]]:
-    """Register the one reducer of a command. One that may take long is a generator."""
+    """Return a decorator that registers a command's reducer. A slow reducer should be a
+    generator."""
 
     def register(
         function: Callable[[State, C, Effects], R],
@@ -53,9 +53,9 @@ def reduces(
 
 
 class Table(Protocol):
-    """A kind of thing with rows of its own, listed in `Tables.standalone`. Snapshots, digests,
-    restores and the way back of time see to it from there; the order of its rows is the same
-    everywhere."""
+    """The protocol of a table in `Tables.standalone`. Snapshots, digests, restores and clock
+    corrections handle all such tables generically. The order of the rows must be the same on every
+    node."""
 
     @property
     def section(self) -> str:
@@ -66,19 +66,18 @@ class Table(Protocol):
     def __len__(self) -> int: ...
     def rows(self) -> Iterable[Struct]: ...
     def load(self, rows: Iterable[Any]) -> None:
-        """Rows of a snapshot, in their order."""
+        """Add rows from a snapshot, in their order."""
 
     def set_back(self, shift: Shift) -> None:
-        """Time was wrong: see `setback`."""
+        """Correct the table's timestamps when replicated time is set back: see `time.setback`."""
 
     def check(self) -> None:
-        """Raises AssertionError for what cannot be."""
+        """Raise AssertionError if an invariant of the table is broken."""
 
 
 @runtime_checkable
 class RecordTable(Protocol):
-    """As `Table`, but it says itself what a record of a snapshot looks like and how many rows
-    share it."""
+    """Like `Table`, but the table defines its own snapshot records and their size."""
 
     @property
     def section(self) -> str: ...
@@ -89,7 +88,7 @@ class RecordTable(Protocol):
     def __len__(self) -> int: ...
     def records(self) -> Iterable[object]: ...
     def load(self, record: Any) -> None:
-        """The next record of a snapshot."""
+        """Add the rows of the next snapshot record."""
 
     def set_back(self, shift: Shift) -> None: ...
     def check(self) -> None: ...
@@ -99,8 +98,8 @@ AnyTable: TypeAlias = Table | RecordTable
 
 
 class Rows(ABC, Generic[K, Row]):
-    """What most tables share: a row for each key, in the order in which they came. `moments` are
-    the columns that say when something happened."""
+    """A base class for tables with one row per key, in insertion order. `moments` names the fields
+    with timestamps of past events, which `set_back` corrects."""
 
     section: ClassVar[str]
     row: ClassVar[type[Struct]]
@@ -121,21 +120,21 @@ class Rows(ABC, Generic[K, Row]):
 
     @abstractmethod
     def put(self, row: Row) -> None:
-        """Book a row, a new one or a changed one."""
+        """Insert or replace a row."""
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self._rows.values()]:
-            said = {each: at_ms for each in self.moments if (at_ms := getattr(row, each))}
-            if said:
-                self.put(replace(row, **{each: shift.past(at_ms) for each, at_ms in said.items()}))
+            times = {each: at_ms for each in self.moments if (at_ms := getattr(row, each))}
+            if times:
+                self.put(replace(row, **{each: shift.past(at_ms) for each, at_ms in times.items()}))
 
     def check(self) -> None:
-        """Rows that depend on nothing else can contradict nothing."""
+        """Check nothing by default, because independent rows have no invariants."""
 
 
 def counted(table: AnyTable) -> Sized:
-    """What has as many items as the table has rows: a dict where it can be, as each entry of the
-    log asks all tables, and a method of theirs would cost every job."""
+    """Return an object whose `len` is the table's row count. It is the underlying dict where
+    possible, because the digest counts all tables often and a Python `__len__` is slow."""
     if type(table).__len__ is Rows.__len__:
         rows: Sized = table._rows  # type: ignore[union-attr]
         return rows

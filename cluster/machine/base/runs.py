@@ -1,4 +1,5 @@
-"""Facts of a batch of which many neighbours are alike: looked at once for all, or one by one."""
+"""A list of effects that marks runs of similar neighbours, so that listeners can handle each run
+once."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ ALL_MADE: dict[int, Any] = {}
 
 
 class Together(Protocol[T_co]):
-    """Neighbours that nobody has looked at one by one."""
+    """A lazy run, whose entries are built only when `each` is called."""
 
     @property
     def ids(self) -> Sequence[int]: ...
@@ -23,24 +24,23 @@ class Together(Protocol[T_co]):
 
 
 class InRuns(list[T], Generic[T]):
-    """Facts, in order. Whoever books many at once says in `runs` which neighbours are alike, by the
-    place of the first and their number: so nobody has to look at each.
+    """A list in which `runs` marks stretches of similar entries by start index and length.
 
-    Those in `unmade` do not even exist then: the first of them stands in all their places, until
-    somebody wants one.
+    The runs in `unmade` are lazy. Their first entry fills all their positions until the list is
+    indexed or iterated, which materialises them.
     """
 
-    # Of most instances both are empty, and need not be made.
+    # Most instances have no runs, so they share these empty defaults.
     runs: list[tuple[int, int]] = NO_RUNS
-    unmade: dict[int, Together[T]] = ALL_MADE  # by the place of the first
+    unmade: dict[int, Together[T]] = ALL_MADE  # by start index
 
     @staticmethod
     def likeness(fact: Any) -> object:
-        """Neighbours for which it is equal are alike."""
+        """Return the key by which neighbouring entries count as similar."""
         raise NotImplementedError
 
     def add_run(self, facts: Sequence[T]) -> None:
-        """They are alike."""
+        """Append entries that are known to be similar."""
         self.note_run(len(self), len(facts))
         self += facts
 
@@ -57,7 +57,8 @@ class InRuns(list[T], Generic[T]):
         self.runs.append((start, count))
 
     def parts(self) -> Iterator[tuple[list[T], int]]:
-        """All of them, in parts: of a run the first and its length, of others each and 1."""
+        """Yield `(entries, times)`: a run as its first entry and its length, other entries with
+        1."""
         at = 0
         for start, count in self.runs:
             if at < start:
@@ -68,7 +69,8 @@ class InRuns(list[T], Generic[T]):
             yield super().__getitem__(slice(at, len(self))), 1
 
     def pieces(self, at: int = 0) -> Iterator[tuple[list[T], Together[T] | None]]:
-        """From a place on, without making any: neighbours that exist, or those that do not."""
+        """Yield the list from index `at` on without materialising it: `(entries, None)` for
+        ordinary entries, and `([], run)` for a lazy run."""
         for start, together in self.unmade.items():
             if start < at:
                 continue
@@ -78,17 +80,17 @@ class InRuns(list[T], Generic[T]):
         yield super().__getitem__(slice(at, len(self))), None
 
     def unmade_at(self, place: int) -> Sequence[int]:
-        """The ids of the neighbours that begin here and do not exist; empty if there are none."""
+        """Return the job ids of the lazy run that starts at this index, or nothing if none does."""
         together = self.unmade.get(place)
         return () if together is None else together.ids
 
     def like_last(self) -> T:
-        """One that is like the last."""
+        """Return the last entry, or the stand-in for it if it is lazy."""
         return super().__getitem__(-1)
 
     def alike(self) -> Iterator[tuple[T, int]]:
-        """The first of each run of like facts, and how many they are. A few facts are returned one
-        by one, which is cheaper than comparing them."""
+        """Yield the first entry and the length of each run of similar entries. A short list is
+        returned entry by entry, which is cheaper than comparing."""
         if not self.runs and len(self) <= FEW:
             return zip(super().__iter__(), repeat(1))
         return self._merged()
@@ -99,8 +101,8 @@ class InRuns(list[T], Generic[T]):
                 first, *others = run
                 yield first, times + len(others)
 
-    def _make(self) -> None:
-        """Two threads may do so at the same time."""
+    def _materialise(self) -> None:
+        """Materialise all lazy runs. Two threads may safely do this at the same time."""
         for start, together in self.unmade.items():
             made = together.each()
             super().__setitem__(slice(start, start + len(made)), made)
@@ -108,7 +110,7 @@ class InRuns(list[T], Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         if self.unmade:
-            self._make()
+            self._materialise()
         return super().__iter__()
 
     @overload
@@ -117,5 +119,5 @@ class InRuns(list[T], Generic[T]):
     def __getitem__(self, place: slice) -> list[T]: ...
     def __getitem__(self, place: Any) -> Any:
         if self.unmade:
-            self._make()
+            self._materialise()
         return super().__getitem__(place)

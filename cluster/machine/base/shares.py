@@ -1,12 +1,11 @@
-"""How tenants share a table that has a limit.
+"""Per-tenant quotas in tables that have a size limit.
 
-A table has a common limit, of which anybody may take what is free. From feature level 12 on, each
-tenant also has a guaranteed share, which it can use however full the others have made the table.
-So a table holds at most its limit plus one share for each tenant. Everything that belongs to no
-tenant has one share together.
+A table has a common limit, of which any tenant may use what is free. From feature level 12 on, each
+tenant also has a guaranteed share, which it can use even when the table is full. A table therefore
+holds at most its limit plus one share per tenant. Rows without a tenant have one share together.
 
-A table that keeps only the latest rows, such as finished workflows, forgets those of the owner that
-has the most.
+A table that keeps only the latest rows, such as finished workflows, evicts from the owner that has
+the most.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Usage:
         self.by_owner: dict[str, int] = {}
 
     def add(self, owner: str, amount: int = 1) -> None:
-        """A negative amount gives room back."""
+        """Add to an owner's usage. A negative amount frees room."""
         self.total += amount
         if used := self.by_owner.get(owner, 0) + amount:
             self.by_owner[owner] = used
@@ -53,12 +52,13 @@ class Usage:
         return state.level >= ISOLATION and self.of_tenant(state, owner) + amount <= share
 
     def largest(self) -> str:
-        """The owner that has the most. A table that forgets old rows takes them from this one."""
+        """Return the owner with the highest usage, from which a table evicts old rows."""
         return max(zip(self.by_owner.values(), self.by_owner, strict=True))[1]
 
     def of_tenant(self, state: State, owner: str) -> int:
-        """What counts against the share of this owner. An owner that is not a tenant, such as
-        `order` in `order.paid`, counts as no tenant, or made-up names would each get a share."""
+        """Return the usage that counts against this owner's share. A prefix that is not a tenant,
+        such as `order` in `order.paid`, counts as no tenant; otherwise every invented prefix would
+        get a share."""
         tenants = state.tables.keys.tenants
         if owner in tenants:
             return self.by_owner.get(owner, 0)

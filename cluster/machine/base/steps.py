@@ -1,4 +1,4 @@
-"""Work in steps: a generator that yields where others may run in between."""
+"""Helpers for `Steps`: generators that split long work and yield so that the event loop can run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def at_once(work: Steps[T]) -> T:
 
 
 def at_once_if_short(work: Steps[T]) -> T | None:
-    """The same, but None where others should run in between."""
+    """Return the generator's result if it finishes without yielding. Otherwise close it and return
+    None."""
     try:
         next(work)
     except StopIteration as done:
@@ -34,7 +35,7 @@ def at_once_if_short(work: Steps[T]) -> T | None:
 
 
 def in_steps(result: Result | Steps[Result]) -> Steps[Result]:
-    """The result of a reducer, whether it returned that or a generator that leads to it."""
+    """Return a reducer's result, running the reducer's generator if it returned one."""
     if isinstance(result, Generator):
         return (yield from result)
     return result

@@ -1,1 +1,6 @@
-"""A restored cluster begins a life of its own."""
+"""Starts a new incarnation of a cluster after a restore from backup.
+
+The restored cluster must not reuse ids, versions or fencing tokens that the old cluster issued
+after the backup. `numbers` chooses the new starting values on the leader, and `beginning` applies
+them.
+"""

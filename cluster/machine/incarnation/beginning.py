@@ -1,8 +1,8 @@
-"""A restored cluster begins a life of its own.
+"""Reducers that advance ids, versions and fencing tokens when a restored cluster starts.
 
-Others may go on, or have ended later than the backup: the cluster that it was taken from, and every
-other one that was restored from it. Their workers still report, their clients still hold versions.
-All of that must be refused here, so no number that they know may name anything new.
+The original cluster, and other restores of the same backup, may have continued past the backup.
+Their workers still report, and their clients still hold versions. This cluster must refuse all of
+that, so it must not reuse any number that they know.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cluster.machine.whole_cluster import BeginFencedLife
 
 @reduces(BeginLife)
 def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
-    """Once: a leader that fails may leave it to the next one to say it again."""
+    """Advance the counters once per restore. A repeat by the next leader changes nothing."""
     if state.awaits_life:
         _skip_numbers(state, command)
         state.attempts_from += command.counts
@@ -27,7 +27,8 @@ def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
 
 @reduces(BeginFencedLife)
 def begin_fenced_life(state: State, command: BeginFencedLife, effects: Effects) -> Result:
-    """As `begin_life`. Whatever the command says, no fencing token goes back."""
+    """Advance the counters like `begin_life`. Fencing tokens never decrease, whatever the command
+    says."""
     if state.awaits_life:
         _skip_numbers(state, command)
         state.attempts_from = max(state.attempts_from + 1, command.attempts_from)

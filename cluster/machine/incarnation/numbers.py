@@ -36,7 +36,7 @@ TOKEN_MAX = 1 << 52  # the most that an operator may ask for, which leaves as ma
 
 
 def await_life(state: State) -> None:
-    """The state is no longer that of the cluster which it was taken from."""
+    """Mark a state as restored, so that its first leader starts a new incarnation."""
     state.level = max(state.level, COMMAND_LEVELS[BeginLife])
     state.awaits_life = True
 
@@ -44,11 +44,12 @@ def await_life(state: State) -> None:
 def opening(
     state: State, life: str, members: Sequence[MemberLevels], clock_ms: int
 ) -> list[Command]:
-    """The commands that a leader proposes before any other. `life` is the incarnation's name in
-    hex. `clock_ms` is the leader's own clock: replicated time may have run ahead, and would then be
-    the same in every restore of a backup.
+    """Return the commands that a new leader proposes first. `life` is the incarnation's name in
+    hex. `clock_ms` is the leader's own clock, because replicated time may have run ahead and would
+    then be the same in every restore of a backup.
 
-    A new cluster also starts at the highest feature level that all its members know."""
+    A new cluster also starts at the highest feature level that all its members support.
+    """
     commands: list[Command] = []
     if state.awaits_life:
         place = int(life, 16) % PLACES + 1
@@ -70,7 +71,7 @@ def _attempts_from(state: State, clock_ms: int, random_skip: int) -> int:
     seconds = (clock_ms - ATTEMPTS_EPOCH_MS) // 1000
     if seconds > max(state.attempts_from, ATTEMPTS_SKIPPED_MIN):
         return seconds
-    # The backup may be ahead of a right clock. Then a later restore must still skip more.
+    # The backup may be ahead of a correct clock. A later restore must then still skip further.
     skip = ATTEMPTS_SKIPPED_MIN + seconds // 60 if seconds > 0 else random_skip
     return min(state.attempts_from + skip, ATTEMPTS_FROM_MAX)
 

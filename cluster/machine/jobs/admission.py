@@ -1,6 +1,7 @@
-"""Which jobs of an assignment may begin: what the leader saw may have changed, or it leads no more.
+"""Admission control: rechecks pauses, limits and worker resources when an assignment is applied.
 
-Whoever begins takes what it needs here, all of it or nothing.
+The state may have changed since the leader proposed the assignment. An admitted job takes
+everything that it needs at once, and a refused job takes nothing.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
 
 
 def admission(state: State) -> Admit | None:
-    """Tells in one command which jobs of a kind begin, each at the worker beside it. None: nobody
-    has keys and nothing is paused or limited, so all do."""
+    """Return a function, valid for one command, that takes a spec, job ids and their workers and
+    returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
+    may."""
     tables = state.tables
     holds = tables.controls.holds_any or len(tables.limits) or tables.breakers.open
     if holds or tables.job_keys.jobs:
@@ -35,7 +37,7 @@ def admission(state: State) -> Admit | None:
 
 
 def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
-    """Cut where one does not follow the other."""
+    """Split ids into runs of consecutive numbers."""
     first = 0
     for at in range(1, len(ids) + 1):
         if at == len(ids) or ids[at] != ids[at - 1] + 1:
@@ -44,8 +46,8 @@ def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
 
 
 class Demand(NamedTuple):
-    """What a job needs of a limit. `subject` is what the limit is for, and `running` jobs count for
-    it now."""
+    """A job's claim on one limit. `running` jobs count against `subject` now, and the job counts as
+    `cost` starts."""
 
     limit: Limit
     subject: Subject
@@ -53,11 +55,11 @@ class Demand(NamedTuple):
     cost: int = 1
 
     def unrated(self) -> Demand:
-        """The same for a job that had begun, which is no start for rates."""
+        """Return this demand for a resumed function, which does not count against rate limits."""
         return self if self.subject.kind == "breaker" else self._replace(cost=0)
 
     def room(self, tables: Tables, now_ns: int) -> int:
-        """How many such jobs may begin."""
+        """Return how many jobs with this demand may start now."""
         if not self.limit.rate.count:
             return self.limit.room(self.running, now_ns, now_ns, self.cost)
         free_ns = tables.starts.free_ns(self.subject, self.limit.rate)
@@ -65,7 +67,8 @@ class Demand(NamedTuple):
 
 
 def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
-    """The limits for all jobs of this queue and name. Queues of a tenant begin with its name."""
+    """Return the limits and open breakers that apply to a queue and task, including the
+    tenant's."""
     limits = tables.limits
     found: list[Demand] = []
     if (limit := limits.queues.get(lane[0])) is not None:
@@ -75,26 +78,26 @@ def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
         task = tables.task_names.get(lane[1])
         found.append(Demand(limit, limit.subject, task.running if task is not None else 0))
     if tables.breakers.open:
-        found += _tries(tables, Subject("breaker", lane[1]))
+        found += _probe_demands(tables, Subject("breaker", lane[1]))
     if limits.knows_tenants and (limits.own_tasks or tables.breakers.open):
         own = own_task(lane)
         if (limit := limits.own_tasks.get(own)) is not None:
             found.append(Demand(limit, limit.subject, tables.tenants_running[own]))
-        found += _tries(tables, Subject("breaker", own))
+        found += _probe_demands(tables, Subject("breaker", own))
     tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
     if dot and (limit := limits.tenants.get(tenant)) is not None:
         found.append(Demand(limit, limit.subject, tables.tenants_running[tenant]))
     return found
 
 
-def _tries(tables: Tables, subject: Subject) -> list[Demand]:
-    """One job at a time, while the breaker is open."""
+def _probe_demands(tables: Tables, subject: Subject) -> list[Demand]:
+    """Return the demand of an open circuit breaker, which allows one probe job at a time."""
     row = tables.breakers.open.get(subject)
     return [] if row is None else [Demand(row.limit, subject, 1 if row.probe_id else 0)]
 
 
 def key_demands(tables: Tables, asks: Asks) -> list[Demand]:
-    """The limits for a job that has these keys."""
+    """Return the limits and open breakers that apply to a job with these keys."""
     limits, runs = tables.limits, tables.job_keys.runs
     found = [
         Demand(limit, subject, runs(subject), cost)
@@ -102,12 +105,12 @@ def key_demands(tables: Tables, asks: Asks) -> list[Demand]:
         if (limit := limits.of_key(subject)) is not None
     ]
     for subject, _ in asks if tables.breakers.open else ():
-        found += _tries(tables, Subject("breaker", subject.name, subject.value))
+        found += _probe_demands(tables, Subject("breaker", subject.name, subject.value))
     return found
 
 
 def has_room(tables: Tables, worker_id: int, wants: Wants) -> bool:
-    """Whether such a job can begin at this worker now."""
+    """Return whether the worker has the labels and free resources that a job requires."""
     labels = tables.workers[worker_id].spec.labels
     return suits(labels, wants) and tables.job_keys.bookings.room(worker_id, labels, wants) > 0
 
@@ -121,7 +124,7 @@ class _Admission:
         self._has_pauses = tables.controls.holds_any
         self._keyed = tables.job_keys.jobs
         self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
-        # Where keys limit nothing but how many run, that is looked up without further ado.
+        # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._is_counted = not tables.breakers.open and not tables.limits.odd_keys
 
     def __call__(self, kind: SpecRow, ids: Sequence[int], holders: Sequence[int]) -> Sequence[int]:
@@ -132,7 +135,7 @@ class _Admission:
         ):
             return ()
         asked = demands(tables, kind.lane) if self._is_limited else []
-        if asked and self._is_entered(ids):
+        if asked and self._is_resuming(ids):
             asked = [demand.unrated() for demand in asked]
         begin, most = ids, len(ids)
         for demand in asked:
@@ -142,11 +145,11 @@ class _Admission:
         elif most < len(ids):
             begin = ids[:most]
         if begin and asked:
-            self._book(asked, begin)
+            self._record_starts(asked, begin)
         return begin
 
-    def _is_entered(self, ids: Sequence[int]) -> bool:
-        """Whether it is a function that had left to wait."""
+    def _is_resuming(self, ids: Sequence[int]) -> bool:
+        """Return whether `ids` is a single suspended durable function that is being resumed."""
         functions = self._tables.functions
         if not functions.by_job or len(ids) > 1:
             return False
@@ -154,7 +157,8 @@ class _Admission:
         return job is not None and functions.is_away(job.id, job.attempt)
 
     def _take_places(self, ids: Sequence[int], holders: Sequence[int], most: int) -> Sequence[int]:
-        """Jobs that may begin by their keys, at most `most`. They have taken their places."""
+        """Admit up to `most` jobs under their key limits, count them as running and return their
+        ids."""
         keyed, begin, is_counted = self._keyed, list[int](), self._is_counted
         rows = list(map(keyed.get, ids))
         if is_counted and len(ids) <= most and self._have_room_each(rows):
@@ -171,7 +175,7 @@ class _Admission:
             elif (
                 is_counted and type(row) is KeyUsage and row.running < each_may(row.name, COUNT_MAX)
             ):
-                row.running += 1  # by far the most
+                row.running += 1  # the common case
             elif is_counted and row.wants is None:
                 if is_limited and not lets(row.places):
                     continue
@@ -185,8 +189,8 @@ class _Admission:
         return begin
 
     def _have_room_each(self, rows: list[KeyRow | None]) -> bool:
-        """Whether each has one key, no two the same value, and none is at its limit. By far the
-        most are like that, and looked at together they cost a fifth."""
+        """Return whether each job has one key, all values differ, and none is at its limit. This is
+        the common case, and checking it in bulk is five times faster."""
         if set(map(type, rows)) != {KeyUsage} or len(set(rows)) < len(rows):
             return False
         each_may = self._tables.limits.most.get
@@ -198,17 +202,17 @@ class _Admission:
         if row.wants is not None and not has_room(tables, worker_id, row.wants):
             return False
         asked = key_demands(tables, row.asks)
-        if self._is_entered((job_id,)):
+        if self._is_resuming((job_id,)):
             asked = [demand.unrated() for demand in asked]
         if not all(demand.room(tables, self._now_ns) for demand in asked):
             return False
-        self._book(asked, (job_id,))
+        self._record_starts(asked, (job_id,))
         return True
 
-    def _book(self, asked: list[Demand], begin: Sequence[int]) -> None:
-        """Count these starts for rates. The first job is the one that tries where a breaker is
-        open. What costs nothing is no start: below that level it raises where nothing is
-        owed, on all members alike."""
+    def _record_starts(self, asked: list[Demand], begin: Sequence[int]) -> None:
+        """Record these starts in the rate limiters. Under an open breaker the first job becomes the
+        probe. From level RELAYS on, a start with cost 0 is not recorded. Below that level,
+        recording it raises if there is no debt, on all members alike."""
         tables = self._tables
         for limit, subject, _, cost in asked:
             if limit.rate.count and (cost or not self._knows_free):

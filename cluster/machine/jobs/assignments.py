@@ -1,7 +1,7 @@
-"""Jobs in workers' hands: assign and complete. The hot path.
+"""The reducers that assign jobs to workers and complete them. This is the hot path.
 
-The fence is `attempt`: it grows with every assignment, and an answer that names another one than
-the running is refused.
+A job's `attempt` is its fencing token. It grows with every assignment, and a report for any other
+attempt is refused.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from cluster.machine.tables import Block, Job, JobExtra, SpecRow
 from cluster.machine.time.wheel import OVERDUE, OVERDUE_GRACE_MS
 from cluster.timerwheel import Timer
 
-AT_ONCE = 2_000  # others may run before the next ones
-LOCKED_AT_ONCE = 250  # the same while any job needs a lock: each passes it on
+AT_ONCE = 2_000  # jobs between yields
+LOCKED_AT_ONCE = 250  # jobs between yields while any job needs a lock, which is slower
 
 ASSIGN = lifecycle.transitions("assign")
 COMPLETE = lifecycle.transitions("complete")
 
 
-Runs = list[tuple[SpecRow, Timer | None, int]]  # what so many jobs that follow each other share
+Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
 
 
 @reduces(AssignJobs)
 def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Result | Steps[Result]:
-    """Others may run before the next command: a worker may get thousands of jobs by many."""
+    """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
     assigned, before = effects.jobs_assigned, len(effects.jobs_assigned)
     answer = assign_jobs(state, command, effects)
     at_once = LOCKED_AT_ONCE if state.tables.turns.by_job else AT_ONCE
@@ -76,16 +76,16 @@ def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
 
 
 def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
-    """The worker of each job."""
+    """Expand per-worker counts into a list with the worker id of each job."""
     return list(chain.from_iterable(map(repeat, worker_ids, counts)))
 
 
 def _start_all(
     state: State, ids: Sequence[int], holders: Sequence[int], effects: Effects
 ) -> list[int]:
-    """Begin the next attempt of each job at the worker beside it. Returns the ids of those that do
-    not begin."""
-    table, at, watch = state.tables.jobs, 0, _Watch(state)
+    """Start the next attempt of each job on its worker in `holders`. Returns the refused job
+    ids."""
+    table, at, watch = state.tables.jobs, 0, _OverdueTimers(state)
     admit = admission(state)
     refused: list[int] = []
     while at < len(ids):
@@ -120,7 +120,7 @@ def _start_all(
 def _shares(
     ids: Sequence[int], holders: Sequence[int]
 ) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
-    """Neighbours with the workers beside them: those of each by themselves, if that is worth it."""
+    """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
     is_shared = holders.count(holders[0]) < len(holders)
     if not is_shared or len(holders) < ALIKE_MIN * len({*holders}):
         yield ids, holders
@@ -131,7 +131,7 @@ def _shares(
         yield ids[start:at], holders[start:at]
 
 
-class _Watch:
+class _OverdueTimers:
     """One overdue timer for all jobs of an assignment that share a timeout."""
 
     __slots__ = ("_by_timeout", "_state")
@@ -151,7 +151,7 @@ class _Watch:
         return timer
 
 
-def _start(state: State, job: Job, worker_id: int, watch: _Watch) -> None:
+def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> None:
     """Begin the next attempt of a job."""
     job.state = ASSIGN[job.state]
     if job.id < state.first_own_id and job.attempt < state.attempts_from:
@@ -176,12 +176,12 @@ def _start_run(
     block: Block,
     ids: Sequence[int],
     holders: Sequence[int],
-    watch: _Watch,
+    watch: _OverdueTimers,
     effects: Effects,
     *,
     of: Sequence[int] = (),
 ) -> None:
-    """Begin the first attempt of jobs that follow each other in a block. `of`: all that do now."""
+    """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
     count, queue, workers = len(ids), block.kind.queue, state.tables.workers
     timer = watch.timer(block.kind, range(ids[0], ids[0] + count))
     attempt = state.first_attempt(ids[0])
@@ -236,7 +236,7 @@ def complete_many(state: State, command: CompleteMany, effects: Effects) -> Resu
 
 
 def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
-    """`refused` are places in the command."""
+    """Build the result of a completion. `refused` holds indexes into the command's lists."""
     if not refused:
         return NONE_REFUSED
     if isinstance(command, CompleteJobs):
@@ -266,8 +266,9 @@ def _complete_in_steps(
 def _complete(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
 ) -> list[int]:
-    """Book successes of the workers beside the jobs. Returns the places of those refused."""
-    if len(holders) >= ALIKE_MIN and _complete_alike(state, command, holders, effects):
+    """Record successful attempts, reported by the workers in `holders`. Returns the refused
+    indexes."""
+    if len(holders) >= ALIKE_MIN and _complete_in_bulk(state, command, holders, effects):
         return []
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     live, workers = tables.jobs, tables.workers
@@ -290,7 +291,7 @@ def _complete(
             if tables.stopping.by_job:
                 has_stopped(state, job_id, attempt, by)
             continue
-        # The moves of State.leave_worker and State.finish, unrolled: this loop is the hot path.
+        # State.leave_worker and State.finish are inlined here, because this loop is the hot path.
         job.state = lifecycle.COMPLETED
         if job.worker_id != holder_id:  # neighbours mostly ran on the same worker
             holder_id = job.worker_id
@@ -314,30 +315,30 @@ def _complete(
     runs = [(kind, timer, len(list(run))) for (kind, timer), run in shared]
     if workers.rates or tables.spending:
         spending.complete(tables, finished, len(done))
-    _book_done(state, done, {job.id for job in done}, runs, effects)
+    _record_completions(state, done, {job.id for job in done}, runs, effects)
     return refused
 
 
-def _complete_alike(
+def _complete_in_bulk(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
 ) -> bool:
-    """The same for jobs that have nothing of their own, as nearly all: a few steps for each column
-    instead of for each job. Returns False, with nothing changed, if any job needs a closer look."""
+    """Complete ordinary jobs in bulk, column by column. This is the fast path of `_complete`.
+    Returns False, with nothing changed, if any job needs individual handling."""
     tables, ids = state.tables, command.job_ids
     if tables.jobs.apart.in_slices and ids[0] not in tables.jobs.rows:
         if (never_rows := complete_slices(state, command, holders, effects)) is not None:
-            _book_runs(state, never_rows)
+            _count_completions(state, never_rows)
             return True
         tables.jobs.apart.make_rows(ids)
     rows = tables.jobs.home_of(ids[0])
-    try:  # of one page: else they are booked one by one
+    try:  # all rows must be in one page, or the slow path is used
         jobs, own = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
     except KeyError:
         return False
     if len(own) < len(ids) or has_any(tables.spending, own):
         return False
     runs: Runs = []
-    places: list[tuple[int, int, int]] = []  # from where to where which worker ran them
+    places: list[tuple[int, int, int]] = []  # (start, end, worker id)
     at = 0
     # A comprehension reads attributes in half the time that `attrgetter` takes.
     shared = [
@@ -357,7 +358,7 @@ def _complete_alike(
         places.append((start, at, worker_id))
     for start, at, worker_id in places:
         holder = tables.workers.get(worker_id)
-        if holder is not None:  # a queue that keeps nothing calls `pop` for each, without a loop
+        if holder is not None:  # a zero-length deque consumes the map without a Python loop
             deque(map(holder.running.pop, ids[start:at], repeat(None)), maxlen=0)
     rows.drop(ids)
     for job in jobs:
@@ -368,8 +369,8 @@ def _complete_alike(
     ended = effects.jobs_finished
     for start, at, _ in places:
         ended.note_run(len(ended) + start, at - start)
-    says_more = command.outputs or logs or needs_of is not None or is_paid
-    if not says_more:  # as nearly all
+    has_details = command.outputs or logs or needs_of is not None or is_paid
+    if not has_details:  # the common case
         ended += map(Finished, jobs, repeat(state.now_ms))
     else:
         ended += map(
@@ -384,12 +385,15 @@ def _complete_alike(
             repeat(b""),
             spending.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
         )
-    _book_done(state, jobs, own, runs, effects)
+    _record_completions(state, jobs, own, runs, effects)
     return True
 
 
-def _book_done(state: State, jobs: list[Job], ids: set[int], runs: Runs, effects: Effects) -> None:
-    """What ended jobs that follow each other share is booked once: neighbours mostly share it."""
+def _record_completions(
+    state: State, jobs: list[Job], ids: set[int], runs: Runs, effects: Effects
+) -> None:
+    """Clean up the side tables of completed jobs, and update the counters once per run of similar
+    jobs."""
     tables = state.tables
     if has_any(tables.job_notes.by_job, ids):
         take_notes(tables, effects.jobs_finished, len(jobs))
@@ -403,10 +407,10 @@ def _book_done(state: State, jobs: list[Job], ids: set[int], runs: Runs, effects
             breakers.succeed(state, job)
     if has_any(tables.job_keys.jobs, ids):
         tables.job_keys.complete(jobs)
-    _book_runs(state, runs)
+    _count_completions(state, runs)
 
 
-def _book_runs(state: State, runs: Runs) -> None:
+def _count_completions(state: State, runs: Runs) -> None:
     tables = state.tables
     for kind, timer, count in runs:
         if timer is not None:

@@ -1,4 +1,4 @@
-"""What tables know of jobs beside their rows, asked for many at once."""
+"""Bulk checks for whether jobs have entries in side tables, such as locks, keys or notes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ if TYPE_CHECKING:
 
 
 def has_any(rows: Mapping[int, object], job_ids: Collection[int]) -> bool:
-    """Whether any of these jobs has a row there: those of others must not cost them a step each."""
+    """Return whether any of these jobs has an entry in `rows`, without a Python loop."""
     return bool(rows) and not rows.keys().isdisjoint(job_ids)
 
 
 def have_more(tables: Tables, job_ids: Collection[int], *, keys: bool = True) -> bool:
-    """Whether anything is known of these jobs beside their rows that leaves the state with them."""
+    """Return whether any of these jobs has side-table entries that must be removed when it ends."""
     return (
         has_any(tables.turns.by_job, job_ids)
         or (keys and has_any(tables.job_keys.jobs, job_ids))

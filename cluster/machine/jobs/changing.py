@@ -1,7 +1,7 @@
-"""A pending job is changed before it runs.
+"""Changes the payload, options or due time of a pending job.
 
-One that is ready leaves its place and comes back in a moment: an assignment that is under way, made
-from what it was, is refused meanwhile.
+A ready job is withdrawn and becomes ready again shortly afterwards. An assignment that is in
+flight, and was based on the old values, is therefore refused.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def version_of(state: State, job: Job) -> int:
-    """Another number once anything of the job has changed; from 1 on."""
+    """Return a job's version: a nonzero checksum of its changeable fields and its attempt
+    number."""
     keys = state.tables.job_keys.jobs.get(job.id)
-    notes = filter(None, (state.tables.job_notes.of(job.id),))  # older releases know of none
+    # omitted if empty, to match older releases
+    notes = filter(None, (state.tables.job_notes.of(job.id),))
     keyed = keys.keys if keys is not None else None
-    told = (job.kind.spec, job.run_at_ms, job.attempt, keyed, *notes)
-    return (zlib.crc32(_encode(told), zlib.crc32(job.payload)) >> 1) or 1
+    fields = (job.kind.spec, job.run_at_ms, job.attempt, keyed, *notes)
+    return (zlib.crc32(_encode(fields), zlib.crc32(job.payload)) >> 1) or 1
 
 
 @reduces(ChangeJob)
@@ -57,7 +59,7 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
         return Rejected.STALE_VERSION
     moves = command.run_at_ms is not None or command.changes.queue is not None
     if moves and job.run_at_ms == lifecycle.FOR_JOBS_MS:
-        return Rejected.IN_USE  # it waits for others, who know it by what it is
+        return Rejected.IN_USE  # it waits for other jobs or for locks
     own = state.own(command.job_id)
     assert own is not None
     _change(state, own, command, effects)
@@ -65,8 +67,8 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
 
 
 def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
-    """A pending job gets another payload, and its function forgets what it has done. True if that
-    waited for something without a worker."""
+    """Replace a pending job's payload and reset its durable function's step journal. Returns
+    whether the function was suspended."""
     job.payload = payload
     at_once(cancel_calls(state, job.id, "has got another payload", effects))
     is_away = state.tables.functions.is_away(job.id, job.attempt)
@@ -74,7 +76,7 @@ def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
 
 
 def run_at(state: State, job: Job, run_at_ms: int) -> None:
-    """A pending job that is not ready is due then, or in a moment."""
+    """Set the due time of a pending job that is not ready, to at least `MOMENT_MS` from now."""
     state.timers.release(job)
     job.run_at_ms = max(run_at_ms, state.now_ms + MOMENT_MS)
     job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
@@ -88,7 +90,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
     if changes.payload is not None:
         was_away = repay(state, job, changes.payload, effects)
         if was_away and run_at_ms is None:
-            run_at_ms = 0  # what it waited for belongs to the old payload
+            run_at_ms = 0  # its wait belonged to the old payload
     respec(state, job, changed_spec(job.kind.spec, changes))
     if changes.priority is not None:
         hurry(state, waited_for(state, job.id), changes.priority, effects)

@@ -1,7 +1,7 @@
-"""Checkpoints: what an attempt has said of its work, for the one that comes after it.
+"""Checkpoints: progress that an attempt saves so that the next attempt can resume from it.
 
-One module for all that the cluster keeps of it: row, command and table. A job has at most one, the
-latest; it goes when the job has ended, unless that is a dead letter, which may be replayed.
+A job keeps only its latest checkpoint. The checkpoint is deleted when the job ends, unless the job
+becomes a dead letter, which may be replayed.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-STORED_BYTES_MAX = 24 * 1024  # encrypted ones are longer
-TOTAL_BYTES_MAX = 256 << 20  # they lie in the memory of every node; what comes on top is refused
-BYTES_SHARE = 4 << 20  # that each tenant can have beyond that limit
+STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
+TOTAL_BYTES_MAX = 256 << 20  # every node keeps them in memory; further ones are refused
+BYTES_SHARE = 4 << 20  # guaranteed to each tenant beyond that limit
 
 
 class Checkpoint(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     job_id: int
     state: bytes
-    attempt: int = 0  # that has come so far
-    owner: str = ""  # in whose share it counts; always empty below level ISOLATION
+    attempt: int = 0  # the attempt that saved it
+    owner: str = ""  # the tenant whose share it uses; empty below level ISOLATION
 
 
 class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
-    """Attempts that run have come so far. `worker_id` 0 accepts whoever holds the attempt. An empty
-    state takes the checkpoint away."""
+    """Save the checkpoints of running attempts. `worker_id` 0 accepts any worker that holds the
+    attempt. An empty state deletes the checkpoint."""
 
     worker_id: int
     job_ids: list[int]
@@ -50,14 +50,14 @@ class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
 
 
 class Checkpoints:
-    """The table."""
+    """The table of checkpoints, by job id."""
 
     section = "checkpoints"
     row = Checkpoint
 
     def __init__(self) -> None:
-        self.states: dict[int, bytes] = {}  # by job; only to be read elsewhere
-        self._attempts: dict[int, int] = {}  # by job: which one has come so far
+        self.states: dict[int, bytes] = {}  # by job; read-only outside this class
+        self._attempts: dict[int, int] = {}  # by job: the attempt that saved it
         self._owners: dict[int, str] = {}  # by job, unless the owner is ""
         self.usage = Usage()  # in bytes
 
@@ -76,19 +76,20 @@ class Checkpoints:
             self._store(row)
 
     def find(self, job_id: int) -> bytes:
-        """Empty if it has none."""
+        """Return a job's checkpoint, or empty bytes if it has none."""
         return self.states.get(job_id, b"")
 
     def attempt_of(self, job_id: int) -> int:
-        """The attempt that has come so far."""
+        """Return the attempt that saved the job's checkpoint, or 0."""
         return self._attempts.get(job_id, 0)
 
     def was_moved_by(self, job_id: int, attempt: int) -> bool:
-        """Whether this attempt has come further than those before it."""
+        """Return whether this attempt made progress, by saving a checkpoint that differs from the
+        last."""
         return self._attempts.get(job_id) == attempt
 
     def put(self, state: State, row: Checkpoint) -> bool:
-        """False if there is no room."""
+        """Store or delete a checkpoint. Returns False if the table has no room."""
         before = self.find(row.job_id)
         grown = len(row.state) - len(before)
         if grown > 0 and not self.usage.has_room(
@@ -114,7 +115,7 @@ class Checkpoints:
             del self._attempts[job_id]
 
     def set_back(self, shift: Shift) -> None:
-        """Checkpoints have no times."""
+        """Do nothing, because checkpoints have no timestamps."""
 
     def check(self) -> None:
         assert self.usage.total == sum(map(len, self.states.values())), "bytes of checkpoints"
@@ -126,7 +127,7 @@ class Checkpoints:
 def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -> Result:
     table, jobs = state.tables.checkpoints, state.tables.jobs
     refused = []
-    for job_id, attempt, said in zip(
+    for job_id, attempt, saved in zip(
         command.job_ids, command.attempts, command.states, strict=True
     ):
         job = jobs.row(job_id)
@@ -139,7 +140,7 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
             refused.append(job_id)
             continue
         owner = prefix_owner(job.kind.spec.queue) if state.level >= ISOLATION else ""
-        if not table.put(state, Checkpoint(job_id, said, attempt, owner)):
+        if not table.put(state, Checkpoint(job_id, saved, attempt, owner)):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED
 

@@ -1,6 +1,6 @@
-"""What becomes of jobs once they are there: assignments, results, cancellations.
+"""The commands that assign existing jobs, record their outcomes and cancel them.
 
-Hot commands are columnar: one command books a thousand jobs.
+Frequent commands use parallel lists, so that one command handles a thousand jobs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class AssignJobs(Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class CompleteJobs(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Book successes. `worker_id` 0 accepts whoever holds the attempt."""
+    """Record successful attempts. `worker_id` 0 accepts any worker that holds the attempt."""
 
     worker_id: int
     job_ids: list[int]
@@ -32,7 +32,8 @@ class CompleteJobs(Struct, array_like=True, frozen=True, gc=False, tag=3):
 
 
 class JobFailure(Struct, array_like=True, frozen=True, gc=False):
-    """One failed attempt and the decision: `retry_at_ms` > 0 retries then, 0 is final."""
+    """A failed attempt with the leader's decision: retry at `retry_at_ms`, or fail for good if it
+    is 0."""
 
     job_id: int
     attempt: int
@@ -49,14 +50,14 @@ class FailJobs(Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class FailByOutage(Struct, array_like=True, frozen=True, gc=False, tag=55):
-    """As `FailJobs`, for failures that mean that what the jobs call is down: see `breakers`."""
+    """Like `FailJobs`, for failures that count towards a circuit breaker: see `limits.breakers`."""
 
     worker_id: int
     failures: list[JobFailure]
 
 
 class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """A worker hands jobs back unfinished; no attempt is consumed."""
+    """Return unfinished jobs from a worker to their queue. This does not count as a failure."""
 
     worker_id: int
     job_ids: list[int]
@@ -67,8 +68,8 @@ class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):
 
 
 class CancelJobs(Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """`undo_id`: the entry by which this can be taken back, 0: none. `only_pending`: jobs that have
-    begun since somebody chose them go on."""
+    """Cancel jobs. `undo_id` is the undo log entry that can restore them (0: none). With
+    `only_pending`, jobs that have started in the meantime keep running."""
 
     job_ids: list[int]
     reason: str = ""
@@ -77,8 +78,8 @@ class CancelJobs(Struct, array_like=True, frozen=True, gc=False, tag=6):
 
 
 class AssignNew(Struct, array_like=True, frozen=True, gc=False, tag=25):
-    """Give a worker the first `count` jobs of the last submission of this batch, as their ids are
-    not known before it is applied. The next such command goes on behind them."""
+    """Assign the next `count` jobs of this batch's latest submission to a worker. Their ids are
+    unknown until the batch is applied. A following `AssignNew` continues after them."""
 
     worker_id: int
     count: Count
@@ -95,16 +96,16 @@ class AssignSubmitted(Struct, array_like=True, frozen=True, gc=False, tag=32):
 
 
 class AssignRun(Struct, array_like=True, frozen=True, gc=False, tag=60):
-    """Give a worker the run that the schedule began in this batch, whose id nobody knows before it
-    is there."""
+    """Assign the run that a schedule launched in this batch, whose id the leader does not know
+    yet."""
 
     worker_id: int
     schedule_id: str
 
 
 class AssignMany(Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """`AssignJobs` for several workers: the first `counts[0]` jobs are the first one's, and so on.
-    All jobs of a worker that takes none are refused."""
+    """Like `AssignJobs` for several workers: the first `counts[0]` jobs go to the first worker, and
+    so on. All jobs for an unknown or draining worker are refused."""
 
     worker_ids: list[int]
     counts: list[Count]
@@ -131,7 +132,7 @@ class CompleteMany(Struct, array_like=True, frozen=True, gc=False, tag=27):
 
 
 class JobPostponement(Struct, array_like=True, frozen=True, gc=False):
-    """One attempt that wants the job to run again at `run_at_ms`."""
+    """An attempt's request to run its job again at `run_at_ms`."""
 
     job_id: int
     attempt: int
@@ -141,14 +142,15 @@ class JobPostponement(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PostponeJobs(Struct, array_like=True, frozen=True, gc=False, tag=40):
-    """End attempts because it is too early for their jobs. None of these ends is a failure."""
+    """End attempts and defer their jobs to a later time. This does not count as a failure."""
 
     worker_id: int
     jobs: list[JobPostponement]
 
 
 class ExpireOfRelease(Struct, array_like=True, frozen=True, gc=False, tag=171):
-    """End jobs that have waited for a worker of this release for too long; `message` says so."""
+    """Fail jobs that have waited too long for a worker of this release, with `message` as the
+    error."""
 
     release: str
     job_ids: list[int]

@@ -1,4 +1,4 @@
-"""What keeps ready jobs from workers, as facts for the gates. Only reads."""
+"""Read-only queries for the conditions (gates) that keep ready jobs from starting."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 class GateFacts(NamedTuple):
-    """What holds for all jobs of a queue and task name. `is_offered`: some registered worker takes
-    them. What is full has reached a limit; what is broken waits until one job has tried."""
+    """The gates of one queue and task. `is_offered` means that a registered worker serves them,
+    `is_*_full` that a limit is reached, and `is_broken` that a circuit breaker blocks them."""
 
     is_offered: bool
     is_queue_paused: bool
@@ -39,21 +39,21 @@ def gate_facts(state: State, queue: str, name: str) -> GateFacts:
 
 
 def _held(state: State, asked: list[Demand]) -> set[str]:
-    """The kinds of limits that let none of these jobs start now."""
+    """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
     return {each.subject.kind for each in asked if not each.room(state.tables, now_ns)}
 
 
 def add_gate_facts(state: State, found: list[JobView], *, also_waiting: bool = False) -> None:
-    """Add to jobs in a list what other tables have of them, and to ready ones what keeps them from
-    workers; with `also_waiting`, also to jobs that are not due."""
+    """Add side-table data to job views, and to ready jobs the gates that block them. With
+    `also_waiting`, jobs in other states get their gates too."""
     kinds: dict[tuple[str, str], GateFacts] = {}
     places: dict[tuple[str, str], Places] = {}
     found_for: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
     keyed, noted = state.tables.job_keys, state.tables.job_notes.by_job
     spending = state.tables.spending
     for view in found:
-        if view.id in keyed.jobs:  # of one that is over, the history has told
+        if view.id in keyed.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = keyed.of(view.id), keyed.wants(view.id)
         if notes := noted.get(view.id):
             view.notes = notes

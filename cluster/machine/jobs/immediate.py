@@ -1,5 +1,9 @@
-"""Jobs that are assigned by the log entry which creates them, so that they start after one commit.
-Nobody knows their ids before they are there."""
+"""Immediate dispatch: assigns jobs in the log entry that creates them, so they start after one
+commit.
+
+The leader does not know their ids yet, so these commands refer to the jobs by position or
+schedule.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Orders to change what is known of a job."""
+"""The commands that modify existing jobs: change, correct the cost, hold and redefine."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from cluster.plan import Count, Ms
 
 
 class ChangeJob(Struct, array_like=True, frozen=True, gc=False, tag=52):
-    """Change a job that waits. None leaves a field as it is; `drops_keys` takes its keys away,
-    empty `notes` take those away. `expected_version`: the `changing.version_of` that was read, 0:
-    any."""
+    """Change a pending job. None leaves a field unchanged. `drops_keys` removes its keys, and empty
+    `notes` remove its notes. A nonzero `expected_version` must equal `changing.version_of`."""
 
     job_id: int
     changes: JobChanges = JobChanges()
@@ -26,7 +25,8 @@ class ChangeJob(Struct, array_like=True, frozen=True, gc=False, tag=52):
 
 
 class CorrectCost(Struct, array_like=True, frozen=True, gc=False, tag=56):
-    """Report what a job has cost in fact. `worker_id` 0: whichever worker has the attempt."""
+    """Report a running job's actual cost under a key's rate limit. `worker_id` 0 accepts any
+    worker."""
 
     worker_id: int
     job_id: int
@@ -36,10 +36,10 @@ class CorrectCost(Struct, array_like=True, frozen=True, gc=False, tag=56):
 
 
 class Remade(Struct, array_like=True, frozen=True, gc=False):
-    """What a job is from now on: `spec` is a place in the command's, and without a payload or notes
-    it keeps its own. `before` is the `changing.version_of` that was read. `unique_key`, where the
-    name of the task has changed, as it is stored for the new one. `is_held`: it waits for nothing
-    else."""
+    """The new definition of one job in `RemakeJobs`. `spec` indexes the command's specs. Without
+    `payload` or `notes` the job keeps its own. `before` is the expected `changing.version_of`.
+    `unique_key` is the new stored key if the task name changes. `is_held` means that only
+    `HoldJobs` delays the job."""
 
     job_id: int
     before: Count
@@ -52,8 +52,8 @@ class Remade(Struct, array_like=True, frozen=True, gc=False):
 
 
 class HoldJobs(Struct, array_like=True, frozen=True, gc=False, tag=156):
-    """Jobs that are ready wait until then, as they are about to be made anew. If nothing comes of
-    that, `held_ms` is the same moment, and those that still wait for it are ready again."""
+    """Delay ready jobs until `until_ms`, because they are about to be redefined. To release them
+    again, send that time as `held_ms`: jobs that still wait for it then get the new `until_ms`."""
 
     job_ids: list[int]
     until_ms: Ms
@@ -61,15 +61,15 @@ class HoldJobs(Struct, array_like=True, frozen=True, gc=False, tag=156):
 
 
 class RemakeJobs(Struct, array_like=True, frozen=True, gc=False, tag=155):
-    """Make jobs that wait, or dead letters, anew from another definition, under their ids. Dead
-    letters live again."""
+    """Give pending jobs or dead letters a new definition, keeping their ids. Dead letters are
+    replayed."""
 
     jobs: list[Remade]
     specs: list[JobSpec]
 
     def __post_init__(self) -> None:
         if self.jobs and max(job.spec for job in self.jobs) >= len(self.specs):
-            raise ValueError("a job has a definition that is not there")
+            raise ValueError("a job refers to a definition that is not in the command")
 
     @property
     def job_ids(self) -> list[int]:

@@ -1,6 +1,6 @@
-"""The life of a job as one table; `docs/use/jobs.md` is drawn from it.
+"""The states of a job and the table of their transitions. `docs/use/jobs.md` is drawn from it.
 
-Pending is what users see for the first three states; the state itself is the reason.
+Users see SCHEDULED, READY and RETRYING as the status `pending`, with the state as its reason.
 """
 
 from __future__ import annotations
@@ -8,20 +8,20 @@ from __future__ import annotations
 SCHEDULED, READY, RETRYING = 0, 1, 2
 RUNNING = 10
 COMPLETED, FAILED, CANCELLED, SKIPPED = 20, 21, 22, 23
-# A job that waits for others is scheduled for this moment, which never comes: the last whole second
-# that a command can name.
+# The due time of a job that waits for other jobs or for locks. It never arrives: it is the last
+# whole second that a command can hold.
 FOR_JOBS_MS = 9_007_199_254_740_000
 
 LIFECYCLE: dict[tuple[int, str], int] = {
     (SCHEDULED, "due"): READY,
     (RETRYING, "due"): READY,
-    # Time was set back, or a lock that it needs is taken.
+    # Time was set back, or a lock that the job needs is taken.
     (READY, "postpone"): SCHEDULED,
     (READY, "postpone_retry"): RETRYING,
     (READY, "assign"): RUNNING,
     (RUNNING, "complete"): COMPLETED,
     (RUNNING, "retry"): RETRYING,
-    # The worker handed it back, or a failed attempt is repeated at once.
+    # The worker released the job, or a failed attempt is retried at once.
     (RUNNING, "release"): READY,
     # No retry is left, wanted, or possible before its deadline.
     (RUNNING, "fail"): FAILED,
@@ -36,7 +36,7 @@ LIFECYCLE: dict[tuple[int, str], int] = {
     (RETRYING, "expire"): FAILED,
     (FAILED, "replay"): READY,
     (FAILED, "replay_later"): SCHEDULED,
-    # Somebody took back what had ended them.
+    # An undo restored the job.
     (CANCELLED, "undo"): READY,
     (CANCELLED, "undo_later"): SCHEDULED,
     (SKIPPED, "undo"): READY,
@@ -59,7 +59,7 @@ NAMES = {**{state: name for state, name in STATUS.items() if state >= RUNNING}, 
 
 
 def transitions(event: str) -> dict[int, int]:
-    """One event's column of the table: `{state: next state}`, for a single lookup when hot."""
+    """Return the transitions of one event as `{state: next state}`, for fast lookups."""
     return {state: after for (state, name), after in LIFECYCLE.items() if name == event}
 
 

@@ -1,9 +1,8 @@
-"""Which live jobs match a filter, newest first, without sorting the table.
+"""Lists the live jobs that match a filter, newest first, without sorting the table.
 
-A page from the middle looks for its ids; the first, or a sparse one, walks the table. It stops when
-the counts say that no other job can match. What remains is 50 ns per row that does not match, and
-less than that for a whole block. Where that is too much for one turn of the loop, `in_steps` finds
-the same.
+A page from the middle probes ids directly. The first page, or a sparse one, scans the table until
+the counts show that no more jobs can match. A row that does not match costs 50 ns, and a whole
+block less. If a scan would block the event loop, `in_steps` gives the same result incrementally.
 """
 
 from __future__ import annotations
@@ -27,13 +26,12 @@ if TYPE_CHECKING:
 
 PROBES_MAX = 10_000
 PORTION = 1_000
-LOOKS_MAX = 10_000  # rows that are looked at in one go
+LOOKS_MAX = 10_000  # rows that may be scanned without yielding
 
 
 class Kinds:
-    """The kinds of live jobs that a filter wants. Each job may have tags of its own, so `look` goes
-    through all kinds in portions and lets others run in between; `latest` adds what has come since.
-    """
+    """The specs of live jobs that match a filter. Every job may have its own spec, so `look` scans
+    them in chunks, and `latest` adds those that were created since."""
 
     def __init__(self, state: State, wanted: JobFilter) -> None:
         self._tables = state.tables
@@ -42,7 +40,7 @@ class Kinds:
             wanted.queue or wanted.name or wanted.tag or wanted.tags
         )
         self._fitting: list[SpecRow] = []
-        # The newest that were looked at, by their ids, which no other row gets meanwhile.
+        # The newest scanned specs by id(). Keeping them alive prevents the reuse of those ids.
         self._newest: dict[int, SpecRow] = {}
 
     def look(self) -> Generator[None, None, None]:
@@ -55,7 +53,8 @@ class Kinds:
             yield
 
     def _add(self, rows: list[SpecRow]) -> None:
-        """As `JobFilter.wants`, but a call for each of them would take too long."""
+        """Add the matching specs. This inlines `JobFilter.wants`, because a call per spec is too
+        slow."""
         wanted, tables = self._wanted, self._tables
         if wanted.queue:
             queue = tables.queues.get(wanted.queue)
@@ -72,14 +71,15 @@ class Kinds:
         self._fitting += rows
 
     def latest(self, state: State) -> list[SpecRow] | None:
-        """None: all there are."""
+        """Return the matching specs, including new ones, or None if the filter matches every
+        spec."""
         if self._is_any:
             return None
-        if state.tables is not self._tables:  # it was restored
+        if state.tables is not self._tables:  # a snapshot has replaced the state
             return Kinds(state, self._wanted).latest(state)
         specs, newest = self._tables.specs, self._newest
         newer = list(takewhile(lambda row: id(row) not in newest, reversed(specs.values())))
-        if len(newer) == len(specs):  # none of them is left to tell where the others begin
+        if len(newer) == len(specs):  # no scanned spec is left as a marker, so start over
             self._fitting = []
         self._add(newer)
         newest.update({id(row): row for row in newer[:PORTION]})
@@ -87,7 +87,7 @@ class Kinds:
 
 
 def running(tables: Tables, kinds: list[SpecRow] | None) -> list[int]:
-    """Jobs of `kinds` that run, None: of any."""
+    """Return the ids of running jobs with these specs, or of all running jobs for None."""
     ids = [job_id for worker in tables.workers.values() for job_id in worker.running]
     if kinds is None:
         return ids
@@ -103,8 +103,8 @@ def job_ids(
     kinds: Kinds | None = None,
     looks: int | None = LOOKS_MAX,
 ) -> list[int] | None:
-    """Live jobs with ids below `before_id` (0: from the newest), newest first. None if more than
-    `looks` rows would have to be looked at: then `job_ids_in_steps` finds them."""
+    """Return matching live job ids below `before_id` (0: no bound), newest first. Returns None if
+    more than `looks` rows would have to be scanned; use `job_ids_in_steps` then."""
     tables, states = state.tables, wanted.live_states()
     if not states:
         return []
@@ -129,10 +129,11 @@ def job_ids(
 def job_ids_in_steps(
     state: State, wanted: JobFilter, before_id: int, limit: int, kinds: Kinds | None
 ) -> Generator[None, None, list[int]]:
-    """The same, however many there are. Others run in between: some may match no more."""
+    """Find job ids like `job_ids`, but yield instead of giving up. Some may no longer match by the
+    end."""
     fitting = (kinds or Kinds(state, wanted)).latest(
         state
-    )  # kept here, as their addresses stand for them
+    )  # kept alive here, because `Listing` refers to them by id()
     top = min(before_id or state.next_job_id, state.next_job_id)
     listing = Listing(state.tables.jobs, fitting, wanted.live_states())
     if wanted.notes is not None:
@@ -141,7 +142,7 @@ def job_ids_in_steps(
 
 
 class Listing:
-    """Of `kinds`, None: any."""
+    """A scan of the job table for jobs in `states` whose spec is in `kinds` (None: any spec)."""
 
     def __init__(
         self,
@@ -150,13 +151,14 @@ class Listing:
         states: Collection[int],
         looks: int | None = None,
     ) -> None:
-        """`looks`: so many rows that came as such are looked at, then `is_cut` is true."""
+        """`looks` limits how many of the ordered rows are scanned. `is_cut` is set if there are
+        more."""
         self.is_cut = False
         self._looks = looks
         self._jobs = jobs
         self._kinds = None if kinds is None else {id(row) for row in kinds}
         self._states = states
-        # Of these kinds: how many have rows, and how many are in blocks.
+        # The numbers of jobs with these specs that remain to be found in rows and in blocks.
         self._left, self._in_left = len(jobs) - jobs.in_blocks, jobs.in_blocks
         if self._kinds is not None:
             blocks = jobs.blocks.values()
@@ -164,7 +166,7 @@ class Listing:
             self._left = sum([row.jobs for row in kinds or ()]) - self._in_left
 
     def below(self, top: int, next_id: int) -> Iterator[int]:
-        """Ids of those below `top`, the greatest first."""
+        """Iterate over the matching ids below `top`, in descending order."""
         apart = self._apart(top)
         return merge(self._rows(top, next_id), apart, self._in_blocks(top), reverse=True)
 
@@ -210,8 +212,8 @@ class Listing:
                     yield from reversed([*takewhile(top.__gt__, block.ids())])
 
     def in_steps(self, top: int, limit: int) -> Generator[None, None, list[int]]:
-        """The first `limit` ids of `below`. Where it yields, others may run and change the table:
-        jobs leave blocks for rows apart, so they are looked for in this order."""
+        """Return the first `limit` ids of `below`, yielding between chunks. Jobs may move from
+        blocks to `apart` during a yield, so blocks are scanned first."""
         are_all_in_blocks = self._left <= 0
         found, least = list(islice(self._in_blocks(top), limit)), 0
         if are_all_in_blocks:
@@ -235,7 +237,7 @@ class Listing:
         return sorted(found, reverse=True)[:limit]
 
     def among(self, portions: Iterable[list[int]], limit: int) -> Generator[None, None, list[int]]:
-        """The first `limit` of these ids, which come in order."""
+        """Return the first `limit` matches among these chunks of ordered ids."""
         found: list[int] = []
         for ids in portions:
             found += self._fitting(ids, self._jobs.get)
@@ -247,7 +249,8 @@ class Listing:
     def _fitting(
         self, ids: Iterable[int], row_of: Callable[[int], Job | None] | None = None
     ) -> list[int]:
-        """Without `row_of`, which looks in blocks as well, jobs that have rows."""
+        """Return the matching ids. Jobs in blocks are found only with a `row_of` that covers
+        blocks."""
         kinds, states, row_of = self._kinds, self._states, row_of or self._jobs.row
         return [
             row.id
@@ -257,9 +260,10 @@ class Listing:
 
 
 def still_fitting(state: State, ids: Iterable[int], wanted: JobFilter) -> list[int]:
-    """Those of these jobs that live and fit. Jobs of a block are alike, so none gets a row."""
+    """Return the given ids whose jobs are live and match. Jobs in blocks are checked without
+    rows."""
     jobs, found, like = state.tables.jobs, list[int](), range(0)
-    fits = False  # all of `like`
+    fits = False  # the result for all ids in `like`
     for job_id in ids:
         if job_id not in like:
             job = jobs.find(job_id)

@@ -1,16 +1,16 @@
-"""Who made a job or a schedule: one more tag of theirs, which no user can write."""
+"""Records who created a job or schedule, in a hidden tag that users cannot write."""
 
 from __future__ import annotations
 
 from cluster.machine.model import JobSpec
 
-MARK_START = "\x1e"  # tags of users are printable
+MARK_START = "\x1e"  # users' tags have only printable characters
 MARK = f"{MARK_START}by="
 
 
 def split_tags(spec: JobSpec) -> tuple[tuple[str, ...], str | None]:
-    """Its tags without that of who made it, and who that was. Jobs of a workflow have tags of its
-    own behind it."""
+    """Return a spec's tags without the creator tag, and the creator. The creator tag need not be
+    last, because a workflow appends its own tags."""
     tags = spec.tags
     for at in range(len(tags) - 1, -1, -1):
         if tags[at].startswith(MARK):

@@ -1,4 +1,4 @@
-"""What attempts have used, as far as their workers can tell it: said just before they end."""
+"""Records the CPU time and memory of attempts, which workers report just before the outcome."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ Amount = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
 
 
 class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
-    """`memory_bytes`: the most that an attempt held at a time; 0: nobody knows. `slotless_ms`: how
-    long it took no slot, as it waited for others or shared a call with them."""
+    """Report the resource use of running attempts. `memory_bytes` is the peak (0: unknown).
+    `slotless_ms` is the time without a slot, spent waiting for other jobs or sharing a call with
+    them."""
 
     worker_id: int
     job_ids: list[int]
@@ -39,7 +40,7 @@ class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
 
 @reduces(MeasureJobs)
 def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result:
-    """Of attempts that are over nothing is kept."""
+    """Store the measurements. Those for attempts that have already ended are ignored."""
     jobs, spending = state.tables.jobs, state.tables.spending
     used = zip(command.cpu_us, command.memory_bytes, command.slotless_ms, strict=True)
     for job_id, attempt, amounts in zip(command.job_ids, command.attempts, used, strict=True):

@@ -1,4 +1,4 @@
-"""Moves of jobs that several commands make: creation, cancellation."""
+"""Job transitions that several reducers share: creation, cancellation and expiry."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     elif count < blocks.BLOCK_JOBS_MIN:
         made += _add_rows(state, kind, first, group.payloads, waiting, due_ms)
     else:
-        made += _add_pieces(state, kind, first, group.payloads, waiting, due_ms)
+        made += _add_blocks(state, kind, first, group.payloads, waiting, due_ms)
     if is_due:
         effects.jobs_ready += made
     else:
@@ -59,7 +59,8 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
 
 
 def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects) -> range:
-    """Rows that differ in their kinds. What is ready is told by priority: queues take runs."""
+    """Create rows for a group with mixed priorities. Ready jobs are announced grouped by priority,
+    because the ready queues take them in runs."""
     tables, now_ms = state.tables, state.now_ms
     state.next_job_id = ids.stop
     state.totals.submitted += len(ids)
@@ -86,10 +87,11 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
     return ids
 
 
-def _add_pieces(
+def _add_blocks(
     state: State, kind: SpecRow, first: int, payloads: list[bytes], waiting: int, due_ms: int
 ) -> Iterator[Job | Block]:
-    """Blocks of bounded size; what is left over, or too large, as rows."""
+    """Store jobs in blocks of bounded size. A remainder, or jobs with large payloads, become
+    rows."""
     lengths = list(map(len, payloads))
     for start, end in pairwise(blocks.cuts(lengths)):
         piece = payloads[start:end]
@@ -118,7 +120,7 @@ def _add_rows(
 
 
 def _wait(state: State, due_ms: int, made: list[Job | Block]) -> None:
-    """One timer for the rows and one for the blocks."""
+    """Add the due timers of new jobs: one for all rows and one for all blocks."""
     for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
         members = [entry for entry in made if isinstance(entry, type_)]
         if members:
@@ -130,8 +132,8 @@ def _wait(state: State, due_ms: int, made: list[Job | Block]) -> None:
 def create_run(
     state: State, spec: JobSpec, payload: bytes, schedule_id: str, nominal_ms: int, effects: Effects
 ) -> Job:
-    """As `create_group` for one job that is due, unrolled: thousands of schedules may be due in the
-    same second."""
+    """Create one ready run of a schedule. This inlines `create_group`, because thousands of
+    schedules may be due in the same second."""
     tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
     kind = tables.intern(spec)
     state.next_job_id = job_id + 1
@@ -153,7 +155,7 @@ def bound_waiting(
     made: Sequence[Job | Block],
     ids: Sequence[int],
 ) -> None:
-    """Attach the timers that end jobs which wait or live too long; `made` holds those of `ids`."""
+    """Attach expiry and deadline timers to the jobs `ids`, whose rows and blocks are `made`."""
     expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
     deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
     for entry in made:
@@ -169,7 +171,7 @@ def extra_of(job: Job | Block) -> JobExtra:
 
 
 def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
-    """Cancelled at once, also when running: a late answer is fenced off as stale."""
+    """Cancel a job immediately, even if it is running. A late report is refused as stale."""
     after = CANCEL[job.state]
     if job.state == lifecycle.RUNNING and state.level >= HOLDS:
         state.totals.cancelled += 1
@@ -187,7 +189,7 @@ def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
 
 
 def end_waiting(state: State, job: Job, error_type: str, message: str, effects: Effects) -> None:
-    """Nobody has started it in time: it is a dead letter."""
+    """Fail a pending job that did not start in time, and keep it as a dead letter."""
     effects.jobs_withdrawn.append(job)
     state.timers.release(job)
     finished = Finished(job, state.now_ms, None, error_type, message)

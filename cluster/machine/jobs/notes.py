@@ -1,8 +1,7 @@
-"""What people note of a job: a description, and metadata to find it by.
+"""Notes of jobs: a description and searchable metadata.
 
-Otherwise like jobs stay like ones: notes stand beside them and make no difference to the
-dispatcher. They are kept as the JSON text that they came as, which is small and can be searched
-without taking it apart.
+Notes are in a side table, so jobs with different notes still share a spec and the dispatcher
+ignores them. They are stored as JSON text, which is compact and can be searched without parsing.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-AT_ONCE = 1_000  # jobs that get their notes; others may run before the next ones
-PORTION = 1_000  # of those that are looked through
+AT_ONCE = 1_000  # jobs that get their notes between yields
+PORTION = 1_000  # notes that are searched between yields
 
 
 class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
@@ -37,13 +36,13 @@ class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
 
     @property
     def text(self) -> bytes:
-        """As they are stored; empty if there is nothing to say."""
+        """The stored form: JSON, or empty bytes if there are no notes."""
         text = _encode(self)
         return b"" if text == b"{}" else text
 
 
 NO_NOTES = Notes()
-NoteText = Annotated[bytes, Meta(max_length=1 << 20)]  # characters are limited where they come in
+NoteText = Annotated[bytes, Meta(max_length=1 << 20)]  # the API limits the number of characters
 
 _encode = msgspec.json.Encoder().encode
 _encode_lines = msgspec.json.Encoder().encode_lines
@@ -53,7 +52,7 @@ _WORD = re.compile(r"\w+")
 
 
 def texts_of(notes: Iterable[Notes]) -> list[bytes]:
-    """`text` of each. No JSON text has a line break in it."""
+    """Return the `text` of many notes, encoded in one call. JSON text has no line breaks."""
     lines = _encode_lines([*notes]).split(b"\n")[:-1]
     return [b"" if line == b"{}" else line for line in lines]
 
@@ -63,12 +62,13 @@ def read_notes(text: bytes) -> Notes:
 
 
 def words_of(text: str) -> list[str]:
-    """What a search compares: whole words, in any case."""
+    """Split text into the lower-case words that a search compares."""
     return _WORD.findall(text.lower())
 
 
 class Search(Struct, frozen=True, gc=False):
-    """Notes that have all of this. `parts` are in the text of each that does."""
+    """A query for notes that have all these metadata pairs and words. `parts` are substrings that
+    every matching text contains, for a quick pre-check."""
 
     metadata: tuple[tuple[str, str], ...] = ()
     words: tuple[str, ...] = ()
@@ -86,14 +86,14 @@ class Search(Struct, frozen=True, gc=False):
         for part in self.parts:
             if part not in text:
                 return False
-        notes = _decode(text)  # a part may stand in the description, too
+        notes = _decode(text)  # a substring may also occur in the description
         for name, value in self.metadata:
             if notes.metadata.get(name) != value:
                 return False
         return not self.words or {*self.words} <= {*words_of(notes.description)}
 
     def may_fit(self, texts: Iterable[bytes]) -> bool:
-        """Whether one of many might: all of them are looked through in one go."""
+        """Return False if none of these texts can match, by scanning them all in one pass."""
         text = b"\n".join(texts)
         if not all(part in text for part in self.parts):
             return False
@@ -104,12 +104,12 @@ class Search(Struct, frozen=True, gc=False):
 
     @property
     def terms(self) -> list[str]:
-        """What is among the terms of all notes that fit."""
+        """The index terms that every matching note has."""
         return [*(f"{name}\n{value}" for name, value in self.metadata), *self.words]
 
 
 def terms_of(texts: Iterable[bytes]) -> set[str]:
-    """By which these notes are found. No word has a line break."""
+    """Return the index terms of these notes: words, and metadata pairs joined by a line break."""
     notes = _decode_all(b"[%b]" % b",".join(texts))
     pairs = {*chain.from_iterable([each.metadata.items() for each in notes])}
     words = [words_of(each.description) for each in notes if each.description]
@@ -117,14 +117,14 @@ def terms_of(texts: Iterable[bytes]) -> set[str]:
 
 
 class NotedJob(Struct, array_like=True, frozen=True, gc=False):
-    """The row of a snapshot."""
+    """The notes of one job in a snapshot."""
 
     id: int
     text: NoteText
 
 
 class JobNotes:
-    """By job, also of dead letters."""
+    """The table of notes, by job id. It includes dead letters."""
 
     section = "job_notes"
     row = NotedJob
@@ -145,14 +145,14 @@ class JobNotes:
         return self.by_job.get(job_id, b"")
 
     def put(self, job_id: int, text: bytes) -> None:
-        """An empty text takes away what there was."""
+        """Set a job's notes. An empty text removes them."""
         if text:
             self.by_job[job_id] = text
         else:
             self.by_job.pop(job_id, None)
 
     def put_all(self, job_ids: range, command: NoteJobs) -> Steps[None]:
-        """The same for jobs that have none yet, each with its own."""
+        """Set the notes of many new jobs from a command."""
         texts, places = (b"", *command.texts), command.places
         for start in range(0, min(len(job_ids), len(places)), AT_ONCE):
             if start:
@@ -161,14 +161,14 @@ class JobNotes:
             self.by_job.update([(job_id, texts[place]) for job_id, place in some if place])
 
     def take(self, job_id: int) -> bytes:
-        """The notes of a job that is gone."""
+        """Remove and return a job's notes."""
         return self.by_job.pop(job_id, b"")
 
     def fitting(self, wanted: Search, top: int) -> Iterator[list[int]]:
-        """Ids below `top`, the greatest first: what a portion of the table has of them, perhaps
-        nothing. Others may run in between, and change the table."""
+        """Yield the matching job ids below `top` in descending order, in chunks that may be empty.
+        The table may change between chunks."""
         by_job, fits = self.by_job, wanted.fits
-        ids = sorted(by_job)  # takes no time where they came in order, as most do
+        ids = sorted(by_job)  # fast, because the ids are almost sorted
         for end in range(bisect_left(ids, top), 0, -PORTION):
             some = ids[max(end - PORTION, 0) : end]
             texts = [by_job.get(job_id, b"") for job_id in some]
@@ -179,28 +179,28 @@ class JobNotes:
             yield found[::-1]
 
     def set_back(self, shift: Shift) -> None:
-        """Notes have no times."""
+        """Do nothing, because notes have no timestamps."""
 
     def check(self) -> None:
         assert all(self.by_job.values()), "notes that say nothing"
 
 
 class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
-    """The notes of the jobs of the last submission in this batch: of each of them, in its order,
-    which of the `texts`, from 1 on; 0: none."""
+    """Attach notes to the jobs of this batch's latest submission. `places` has one entry per job: a
+    1-based index into `texts`, or 0 for no notes."""
 
     texts: list[NoteText]
     places: list[Count]
 
     def __post_init__(self) -> None:
         if self.places and max(self.places) > len(self.texts):
-            raise ValueError("a job has notes that are not there")
+            raise ValueError("a job refers to notes that are not in the command")
 
 
 @reduces(NoteJobs)
 def note_jobs(state: State, command: NoteJobs, effects: Effects) -> Steps[Result]:
-    """A job that was there before, under its unique key, keeps what it has. One that was skipped as
-    it came has ended already."""
+    """Attach the notes. A job that already existed under its unique key keeps its own. A job that
+    was skipped on submission gets them in its `Finished` effect."""
     submitted, notes = state.submitted, state.tables.job_notes
     if submitted is None or submitted.replayed:
         return DONE

@@ -1,4 +1,4 @@
-"""What is known of jobs."""
+"""Declares the resource type "job": its tables, commands, audit entries and error messages."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def jobs_named(job_ids: list[int]) -> str:
     return f"jobs {', '.join(map(str, job_ids[:IDS_SHOWN_MAX]))}{more}"
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if not isinstance(command, ChangeJob):
         return jobs_named(command.job_ids), None
     job = state.tables.jobs.get(command.job_id)
@@ -68,8 +68,8 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """What the tenant's finished jobs and workflows have left: idle queues, and unique keys that
-    would make the next tenant of that name get an old job in place of a new one."""
+    """Delete a deleted tenant's relays, idle queues and leftover unique keys. Such a key would give
+    a new tenant of that name an old job in place of a new one."""
     yield from forget_relays(state, tenant, effects)
     tables, prefix = state.tables, f"{tenant}."
     if state.level < ISOLATION or tables.idle_queues is None:
@@ -154,16 +154,20 @@ NOUN = Noun(
         "jobs.remaking",
         "jobs.submission",
     ),
-    look=_look,
+    look=_audit_view,
     forget=_forget,
     refusals={
         Rejected.UNKNOWN_JOB: ("unknown_job", "no job has this id"),
-        Rejected.STALE_ATTEMPT: ("stale_attempt", "another attempt runs now, or none"),
+        Rejected.STALE_ATTEMPT: (
+            "stale_attempt",
+            "this attempt is no longer running: the job has ended or was given to another attempt",
+        ),
         Rejected.NOT_READY: ("conflict", "the job has begun already"),
         Rejected.FINISHED: ("not_cancellable", "the job is finished already"),
         Rejected.NOT_DEAD: (
             "not_retryable",
-            "only a job among the dead letters can be retried; clone any other",
+            "only a job among the dead letters can be retried; to run any other job "
+            "again, clone it",
         ),
         Rejected.UNDONE: (
             "not_retryable",

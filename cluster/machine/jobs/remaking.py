@@ -1,7 +1,7 @@
-"""Jobs that have not begun, or have failed, are made anew from another definition.
+"""Gives pending or failed jobs a new definition, such as another version of their template.
 
-Each is wholly of one definition or the other: what has begun meanwhile, or was changed by somebody
-else, stays as it is.
+Each job changes atomically. A job that has started or was changed in the meantime is left as it
+is.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ HELD_AT_ONCE, REMADE_AT_ONCE = 500, 200
 
 
 class Made(NamedTuple):
-    """What a job that waits, or a dead letter, was made to be; `version` as `Remade.before`."""
+    """The current definition of a pending job or dead letter. `version` is for `Remade.before`."""
 
     spec: JobSpec
     payload: bytes
@@ -45,7 +45,7 @@ class Made(NamedTuple):
 
 
 def made(state: State, job_id: int) -> Made | None:
-    """None: it runs, or is neither."""
+    """Return the definition of a pending job or dead letter, or None for any other job."""
     job, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
     if job is not None and job.state not in PENDING:
         return None
@@ -109,7 +109,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
         return Rejected.STALE_VERSION
     old = job.kind.spec
     if job.run_at_ms == lifecycle.FOR_JOBS_MS and spec.queue != old.queue:
-        return Rejected.IN_USE  # it waits for others, who know it by what it is
+        return Rejected.IN_USE  # it waits for other jobs or for locks
     if not _can_rename(state, job, each.unique_key):
         return Rejected.CONFLICT
     own = state.own(each.job_id)
@@ -150,8 +150,8 @@ def _replay(
 
 
 def _can_rename(state: State, job: Job, unique_key: str) -> bool:
-    """Whether the job can have this key in place of its own: nobody else has it, and no other job
-    of the old key stands before or behind it."""
+    """Return whether the job can switch to this unique key. The key must be free, and no job may be
+    queued before or behind this one under the old key."""
     if not unique_key:
         return True
     held, dependents = state.tables.uniques.get(unique_key), state.tables.dependents

@@ -1,8 +1,8 @@
-"""What jobs have paid for attempts that did not complete them, until they end, and what they used.
+"""Accumulates the cost and resource use of a job's attempts until the job ends.
 
-The last attempt is added then, so only jobs that come back from workers with a price are here. What
-they cost goes with their end, but for dead letters. One that is brought back begins at nothing, as
-what it paid before has been told.
+The cost of a successful attempt is added at completion, so most jobs never have a row here. The row
+is removed when the job ends, unless it becomes a dead letter. A replayed job starts at zero,
+because its earlier cost was already reported.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from cluster.machine.workers.table import WorkerRow
 
 NOTHING = Spent()
-USES_KEPT_MAX = 50  # attempts of a job, the latest
-WASTED = ("failed", "timeout", "lost", "released")  # outcomes after which the work begins anew
+USES_KEPT_MAX = 50  # the latest attempts of each job
+WASTED = ("failed", "timeout", "lost", "released")  # outcomes after which the work is repeated
 
 
 class SpentByJob(Struct, array_like=True, frozen=True, gc=False):
-    """The row of a snapshot."""
+    """The cost and resource use of one job so far."""
 
     id: int
     spent: Spent | None = None
@@ -38,7 +38,7 @@ class SpentByJob(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Spending(dict[int, SpentByJob]):
-    """By job, also of dead letters. A dict, as its length is asked for with every entry."""
+    """The table of costs by job id, including dead letters. It is a dict so that `len` is fast."""
 
     section = "spending"
     row = SpentByJob
@@ -53,30 +53,31 @@ class Spending(dict[int, SpentByJob]):
         return self.get(job_id) or SpentByJob(job_id)
 
     def put_use(self, job_id: int, use: Use) -> None:
-        """Said again, the last one counts."""
+        """Record an attempt's resource use, replacing an earlier report for the same attempt."""
         row = self.of(job_id)
         before = [each for each in row.uses if each.attempt != use.attempt]
         self[job_id] = replace(row, uses=(*before[1 - USES_KEPT_MAX :], use))
 
     def set_back(self, shift: Shift) -> None:
-        """What is paid is paid."""
+        """Do nothing, because costs have no timestamps."""
 
     def check(self) -> None:
-        """Whose rows these are is looked at in `invariants`."""
+        """Do nothing. `invariants` checks that each row belongs to an existing job."""
 
 
 def slotless_ms(uses: tuple[Use, ...], attempt: int) -> int:
-    """How much of the attempt's time cost nothing."""
+    """Return how long the attempt ran without a slot, which is not charged."""
     return uses[-1].slotless_ms if uses and uses[-1].attempt == attempt else 0
 
 
 def slots_shared(state: State, worker: WorkerRow) -> dict[int, int]:
-    """Attempts end without a word of their worker, which could say which of them had a slot when:
-    if there were more than slots, those that ran at a time have shared them. By when an attempt
-    began: for how many milliseconds it had none. Empty: each had its own.
+    """Estimate the time without a slot for attempts that end without a report from their worker.
 
-    From BILLS on all that end in a batch are looked at together, and those that were cancelled
-    before go on sharing until they have stopped."""
+    If the worker had more attempts than slots, concurrent attempts are assumed to have shared the
+    slots equally. The result maps each start time to milliseconds without a slot, and is empty if
+    each attempt had its own. From level BILLS on, it is computed once per batch and includes
+    cancelled attempts that are still stopping.
+    """
     if (known := state.slotless_ms.get(worker.id)) is not None:
         return known
     slots, tables = worker.spec.slots, state.tables
@@ -105,17 +106,19 @@ def _slotless_ms(began: Counter[int], slots: int, now_ms: int) -> dict[int, int]
 
 
 def share_slot(state: State, job: Job, slotless_ms: int) -> None:
-    """Book it as if the worker had said so."""
+    """Record estimated time without a slot as if the worker had reported it."""
     if state.level >= RELAYS:
         spending = state.tables.spending
         uses = spending.of(job.id).uses
-        said = uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
-        spending.put_use(job.id, replace(said, slotless_ms=max(said.slotless_ms, slotless_ms)))
+        reported = uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
+        spending.put_use(
+            job.id, replace(reported, slotless_ms=max(reported.slotless_ms, slotless_ms))
+        )
 
 
 def pay(state: State, job: Job, *, is_wasted: bool = False, is_told: bool = True) -> None:
-    """The attempt of a running job ends, and not with its success. `is_told`: its worker had its
-    say about it."""
+    """Charge a job for an attempt that ends without success. `is_told` says whether the worker
+    reported the end."""
     rate = state.tables.workers.rates.get(job.worker_id)
     if rate is not None and state.level >= RELAYS:
         worker = None if is_told else state.tables.workers.get(job.worker_id)
@@ -133,15 +136,15 @@ def pay(state: State, job: Job, *, is_wasted: bool = False, is_told: bool = True
 
 
 def with_spent(tables: Tables, finished: Finished, *, is_dead: bool = False) -> Finished:
-    """The finished job with all that it has paid and used."""
+    """Return `finished` with the job's total cost and resource use."""
     spending, job_id = tables.spending, finished.job.id
     row = spending.get(job_id) if is_dead else spending.pop(job_id, None)
     return finished if row is None else replace(finished, spent=row.spent, uses=row.uses)
 
 
 def of_last(tables: Tables, jobs: Sequence[Job], now_ms: int) -> list[Spent | None]:
-    """What each of these running jobs pays for its attempt if that ends now. Jobs that a worker got
-    together have cost the same."""
+    """Return the cost of each running job's attempt if it ends now. Jobs that started together on
+    one worker share the result."""
     rates, attempts = tables.workers.rates, [(job.worker_id, job.started_ms) for job in jobs]
     spent = {
         (worker_id, started_ms): None if rate is None else rate.spent(now_ms - started_ms)
@@ -152,7 +155,7 @@ def of_last(tables: Tables, jobs: Sequence[Job], now_ms: int) -> list[Spent | No
 
 
 def complete(tables: Tables, finished: list[Finished], count: int) -> None:
-    """The last `count` of these have completed at their workers."""
+    """Add the total cost to the last `count` entries of `finished`, which have just completed."""
     rates, spending = tables.workers.rates, tables.spending
     start = len(finished) - count
     for at, each in enumerate(finished[start:], start):

@@ -1,4 +1,4 @@
-"""Jobs before they run: submission and cancellation."""
+"""The reducers that submit and cancel jobs."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ from cluster.machine.results import PerJob, Rejected, Result, Submitted
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
-CREATED_AT_ONCE = 200  # groups, or jobs with unique keys
+CREATED_AT_ONCE = 200  # groups, or jobs with unique keys, between yields
 CANCELLED_AT_ONCE = 500
-ROWS_AT_ONCE = 1_000  # of one group; like jobs are no rows
+ROWS_AT_ONCE = 1_000  # yield after a mixed group that is larger than this
 
 
 @reduces(SubmitJobs)
@@ -83,7 +83,8 @@ def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result
 
 
 def _create_unique(state: State, group: JobGroup, ids: list[int], effects: Effects) -> Steps[None]:
-    """Create one by one, each under its unique key; in `ids` 0 stands for a refused one."""
+    """Create jobs one by one under their unique keys, and append their ids to `ids` (0:
+    refused)."""
     assert group.unique_keys is not None
     for count, (key, payload) in enumerate(zip(group.unique_keys, group.payloads, strict=True), 1):
         if count % CREATED_AT_ONCE == 0:
@@ -94,7 +95,8 @@ def _create_unique(state: State, group: JobGroup, ids: list[int], effects: Effec
 def _create_one_unique(
     state: State, group: JobGroup, key: str, payload: bytes, effects: Effects
 ) -> int:
-    is_linked = bool(getattr(group, "depends_on", ()))  # the edge refuses that
+    # the API refuses dependencies with FOLLOWING
+    is_linked = bool(getattr(group, "depends_on", ()))
     if key and group.on_conflict in FOLLOWING and not is_linked:
         return submit_following(state, group, key, payload, effects)
     held = state.tables.uniques.get(key) if key else None
@@ -108,7 +110,7 @@ def _create_one_unique(
             is_in_line = state.tables.dependents.before(old.id) > 0
             is_running = old.state == lifecycle.RUNNING or repeating.has_begun(state, old.id)
             if is_running or (is_in_line and is_linked):
-                # Not under its worker's hands, nor by one that would wait for others instead.
+                # Never replace a started job, or a queued one by a job with dependencies.
                 return held.job_id
             cancel_one(state, old, "replaced", effects)
             if is_in_line:
@@ -135,7 +137,8 @@ def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
 
 
 def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
-    """The running calls among these that may still complete, and would then need their undo."""
+    """Return the running calls among these jobs that may still complete and then need
+    compensation."""
     return {i for i in job_ids if must_report(state, i)} if len(state.tables.callers) else set()
 
 
@@ -155,7 +158,7 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         cleaning = _cleaning_up(state, some)
         calls = _calls_to_stop(state, some)
         cleaning |= calls
-        if command.undo_id:  # A cancellation whose clean-up runs cannot be taken back.
+        if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
             live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
             yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
         if not cleaning and cancel_alike(state, rows, command.reason, effects):

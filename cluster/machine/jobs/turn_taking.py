@@ -1,4 +1,5 @@
-"""Who may start when locks are taken and given back; see `turns`."""
+"""Moves jobs between the lock wait queues and the ready state as locks change hands: see
+`turns`."""
 
 from __future__ import annotations
 
@@ -21,14 +22,15 @@ from cluster.machine.time.wheel import DUE
 
 PARK = lifecycle.transitions("postpone")
 WAKE = lifecycle.transitions("due")
-LINED_UP_AT_ONCE = 200  # jobs; others may run before the next ones
-# Into so many lines those of a queue, task and priority part, as all are looked at when a lock is
-# free: by their keys, whose limits pass, and by what they ask of a worker, which may never come.
+LINED_UP_AT_ONCE = 200  # jobs between yields
+# The wait queue of a queue, task and priority is split by a hash of the jobs' keys and of their
+# worker requirements, so that a blocked job delays few others. The number of parts is limited,
+# because all are checked when a lock becomes free.
 KEYED_LANES, PLACED_LANES = 8, 64
 
 
 def start(state: State, job: Job, effects: Effects) -> None:
-    """A job was assigned: from now on it has its locks."""
+    """Take the locks of a job that was just assigned."""
     turns = state.tables.turns
     row = turns.get(job.id)
     if row is None:
@@ -40,8 +42,8 @@ def start(state: State, job: Job, effects: Effects) -> None:
 
 
 def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
-    """After a command: attempts that are over give their locks back, and who wants to run stands in
-    line."""
+    """After a command, release the locks of ended attempts and queue the newly ready jobs for
+    theirs."""
     turns = state.tables.turns
     changed, state.locks_changed = state.locks_changed, {}
     attempts, state.attempts_ended = state.attempts_ended, []
@@ -50,7 +52,7 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
     if stopping:
         over = [job_id for job_id in over if job_id not in stopping]
     ended = attempts + over
-    if not turns.by_job.keys().isdisjoint(ended):  # a worker may complete thousands without locks
+    if not turns.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
         yield from _give_back_all(state, ended, changed, effects)
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
@@ -63,15 +65,15 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
         row = turns.get(entry.id)
         if row is None:
             continue
-        if not row.place:  # or it stood there before time was set back
+        if not row.place:  # it may already be queued if time was set back
             queue, name = entry.kind.lane
-            lane = (queue, name + _apart(state, entry), entry.kind.spec.priority)
+            lane = (queue, name + _lane_suffix(state, entry), entry.kind.spec.priority)
             turns.join(entry.id, lane, state.next_job_id)
-            state.next_job_id += 1  # an id that no job has
+            state.next_job_id += 1  # the queue position uses up a job id
         if not _may_start(state, entry.id):
             _park(state, entry, effects)
     if state.lanes_changed:
-        yield from _part(state, changed, effects)
+        yield from _split_lanes(state, changed, effects)
     state.locks_changed = {}
     yield from _settle(state, changed, effects)
 
@@ -79,7 +81,7 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
 def _give_back_all(
     state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
 ) -> Steps[None]:
-    """The attempts of these jobs are over. Adds their locks to `changed`."""
+    """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
     turns = state.tables.turns
     for number, job_id in enumerate(job_ids, 1):
         if not number % LINED_UP_AT_ONCE:
@@ -92,9 +94,9 @@ def _give_back_all(
                 give_back(state, name, job_id, effects)
 
 
-def _part(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
-    """Put jobs of which more is known now into lines of their own, where who stands there came
-    before them. Adds the locks of these lines to `changed`."""
+def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
+    """Move queued jobs whose keys are now known into their separate wait queues, keeping their
+    positions. Adds their lock names to `changed`."""
     turns = state.tables.turns
     job_ids, state.lanes_changed = state.lanes_changed, ()
     for number, job_id in enumerate(job_ids, 1):
@@ -103,7 +105,7 @@ def _part(state: State, changed: dict[str, None], effects: Effects) -> Steps[Non
         job, row = state.tables.jobs.get(job_id), turns.get(job_id)
         if job is None or row is None or not row.place:
             continue
-        apart, (queue, name, priority) = _apart(state, job), row.lane
+        apart, (queue, name, priority) = _lane_suffix(state, job), row.lane
         if apart and APART not in name:
             turns.leave(job_id)
             turns.join(job_id, (queue, name + apart, priority), row.place)
@@ -112,11 +114,12 @@ def _part(state: State, changed: dict[str, None], effects: Effects) -> Steps[Non
                 _park(state, job, effects)
 
 
-def _apart(state: State, job: Job) -> str:
-    """What may keep this job from starting though its locks are free, but not all of its name."""
+def _lane_suffix(state: State, job: Job) -> str:
+    """Return the suffix that gives a job a separate wait queue, or "". It reflects what may block
+    this job in particular: its keys, its worker requirements or quarantine."""
     if state.level < LINES:
         return ""
-    if is_suspect(job):  # it begins alone
+    if is_suspect(job):  # it runs in quarantine
         return f"{APART}suspect {job.id % KEYED_LANES}"
     row = state.tables.job_keys.jobs.get(job.id)
     if row is None:
@@ -126,7 +129,8 @@ def _apart(state: State, job: Job) -> str:
 
 
 def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
-    """Make ready who may start among the first of each line, and nobody else."""
+    """For the first job of each wait queue of these locks, make it ready if it may start, or park
+    it."""
     turns, left, seen = state.tables.turns, deque(names), 0
     while left:
         for job_id in turns.firsts(left.popleft()):
@@ -143,7 +147,7 @@ def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]
             else:
                 continue
             if state.level >= LINES and len(wants := turns.by_job[job_id].wants) > 1:
-                left += wants  # others may wait for it to become ready
+                left += wants  # jobs of its other locks may be affected
 
 
 def _may_start(state: State, job_id: int) -> bool:
@@ -152,7 +156,7 @@ def _may_start(state: State, job_id: int) -> bool:
     assert row is not None
     if not (_are_free(state, row) and turns.is_first(row)):
         return False
-    # Who needs more than this one would never find it free, if all such could go before.
+    # Yield to earlier jobs that need several places, which would otherwise starve.
     return all(_are_free(state, other) for other in turns.wider_before(row))
 
 
@@ -162,7 +166,8 @@ def _are_free(state: State, row: Turn) -> bool:
 
 
 def _park(state: State, job: Job, effects: Effects) -> None:
-    """Let the job wait for its locks, in a new row, as ready queues still have the old one."""
+    """Make a ready job wait for its locks. It gets a new row, because ready queues hold the old
+    one."""
     effects.jobs_withdrawn.append(job)
     state.tables.count(job, job.state, -1)
     job.state = PARK[job.state]

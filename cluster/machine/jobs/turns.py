@@ -1,10 +1,10 @@
-"""Jobs that need locks: who of them may start.
+"""The wait queues of jobs that need locks.
 
-A job takes its locks in the assignment, all or none, and whatever ends the attempt gives them back.
-Until then it stands in a line for each of them, apart for each queue, task and priority, so that
-nobody waits behind a job that no worker takes, or that is less urgent. Only the first of a line
-whose locks are all free is ready; the others are scheduled for a moment that never comes. So a lock
-that is taken costs the dispatcher nothing, however many wait for it.
+A job takes all its locks atomically when it is assigned, and releases them when the attempt ends.
+Until then it waits in a FIFO for each lock. There is one FIFO per queue, task and priority, so no
+job waits behind one that no worker serves or that is less urgent. Only the first job of a FIFO is
+ready, and only if all its locks are free. The others are scheduled for `FOR_JOBS_MS`, so they cost
+the dispatcher nothing.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
-APART = "\0"  # stands in the task of a lane before what makes its jobs wait apart from others
-# A plain dict looks for its first key behind all that have left, which may be a hundred thousand.
+APART = "\0"  # separates a lane's task name from the suffix of a split wait queue
+# Not a plain dict, whose first key is slow to find after many deletions.
 Line = OrderedDict[int, None]
 
 
 class Turn(Struct, array_like=True, frozen=True, gc=False):
-    """A job and the locks that it needs; one that is named several times, with so many of its
-    places. `place` is its place in line, 0 if it stands in none: it
-    runs, waits for something else, or is a dead letter."""
+    """A job and the locks that it needs. A lock that is listed n times is needed with n places.
+    `place` is the job's position in the wait queues. It is 0 if the job runs, waits for something
+    else or is a dead letter."""
 
     job_id: int
     locks: tuple[str, ...]
@@ -38,12 +38,12 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def wants(self) -> Counter[str]:
-        """How many places of each lock."""
+        """The number of places that the job needs of each lock."""
         return Counter(self.locks)
 
 
 class Turns:
-    """All jobs that need locks, and their lines."""
+    """The table of jobs that need locks, with the wait queues of each lock."""
 
     section = "turns"
     row = Turn
@@ -56,14 +56,14 @@ class Turns:
         return len(self.by_job)
 
     def rows(self) -> Iterator[Turn]:
-        """In the order of the lines."""
+        """Iterate over the rows by queue position, so that loading them rebuilds the queues."""
         return iter(sorted(self.by_job.values(), key=lambda row: (row.place, row.job_id)))
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
             self.by_job[row.job_id] = row
             if row.place:
-                self._stand(row)
+                self._enqueue(row)
 
     def get(self, job_id: int) -> Turn | None:
         return self.by_job.get(job_id)
@@ -72,17 +72,18 @@ class Turns:
         self.by_job[job_id] = Turn(job_id, locks)
 
     def join(self, job_id: int, lane: Lane, place: int) -> None:
-        """Put the job at the end of the lines for its locks. Places grow."""
+        """Append the job to the wait queues of its locks. `place` must exceed the positions in
+        them."""
         row = self.by_job[job_id] = replace(self.by_job[job_id], place=place, lane=lane)
-        self._stand(row)
+        self._enqueue(row)
 
-    def _stand(self, row: Turn) -> None:
+    def _enqueue(self, row: Turn) -> None:
         for name in row.wants:
             lines = self._lines.setdefault(name, {})
             lines.setdefault(row.lane, Line())[row.job_id] = None
 
     def leave(self, job_id: int) -> None:
-        """Take the job out of all lines."""
+        """Remove the job from all wait queues."""
         row = self.by_job[job_id]
         if not row.place:
             return
@@ -101,7 +102,7 @@ class Turns:
             del self.by_job[job_id]
 
     def firsts(self, name: str) -> list[int]:
-        """The first job of each line for this lock, the one that came first at the head."""
+        """Return the first job of each wait queue of this lock, oldest first."""
         return sorted(
             (next(iter(line)) for line in self._lines.get(name, {}).values()),
             key=lambda job_id: self.by_job[job_id].place,
@@ -111,21 +112,21 @@ class Turns:
         return all(next(iter(self._lines[name][row.lane])) == row.job_id for name in row.wants)
 
     def wider_before(self, row: Turn) -> Iterator[Turn]:
-        """Those that came before, need several places, and are the first of lines that were parted
-        from this one's."""
+        """Yield the earlier jobs that need several places and head a sibling of this job's wait
+        queue."""
         for name in row.wants:
             for line in self._lines[name].values():
                 first = self.by_job[next(iter(line))]
                 if (
                     len(first.locks) > 1
                     and first.place < row.place
-                    and _whole(first.lane) == _whole(row.lane)
+                    and _unsplit(first.lane) == _unsplit(row.lane)
                     and self.is_first(first)
                 ):
                     yield first
 
     def set_back(self, shift: Shift) -> None:
-        """Lines have no times."""
+        """Do nothing, because wait queues have no timestamps."""
 
     def check(self) -> None:
         standing = sum(len(row.wants) for row in self.by_job.values() if row.place)
@@ -136,7 +137,7 @@ class Turns:
             assert places == sorted(places), "a line is out of order"
 
 
-def _whole(lane: Lane) -> Lane:
-    """The line that it was parted from; see `turn_taking`."""
+def _unsplit(lane: Lane) -> Lane:
+    """Return the lane without the suffix that split it: see `turn_taking`."""
     queue, name, priority = lane
     return queue, name.partition(APART)[0], priority

@@ -1,4 +1,4 @@
-"""What holds a job that waits, as the state tells it. Only reads."""
+"""Read-only queries that explain why a job is waiting: dependencies, limits and locks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.machine.views import JobView
 
 
 def live_row(state: State, job_id: int) -> Job | None:
-    """The row of a live job, only to be read."""
+    """Return a live job's row, which the caller must not modify."""
     return state.tables.jobs.get(job_id)
 
 
@@ -30,29 +30,31 @@ def waits_for(state: State, job_id: int) -> tuple[int, ...]:
 
 
 def is_dead_before(state: State, job_id: int) -> bool:
-    """Whether a dead letter holds this job up, which goes on only when somebody does something."""
+    """Return whether the job is queued behind a dead letter, which must be retried or purged
+    first."""
     return state.tables.dependents.before(job_id) in state.tables.dead
 
 
 def limits_of(state: State, view: JobView) -> list[Demand]:
-    """All limits that count this job."""
+    """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
     return demands(state.tables, lane) + key_demands(state.tables, asks_of(view.keys))
 
 
 def takes_place(state: State, view: JobView) -> bool:
-    """Whether others may have to wait for its end, as only so many of its like run at a time."""
+    """Return whether the job counts against a concurrency limit, so that others may wait for it."""
     return any(demand.limit.concurrency for demand in limits_of(state, view))
 
 
 def held_by(state: State, view: JobView, now_ms: int) -> list[Demand]:
-    """The limits that do not let this job start now."""
+    """Return the limits that block this job now."""
     asked = limits_of(state, view)
     return [demand for demand in asked if not demand.room(state.tables, now_ms * MS_NS)]
 
 
 def opens_ms(state: State, demand: Demand) -> int:
-    """When a rate lets the next job start; 0: it waits for the end of another."""
+    """Return when a rate limit allows the next start, or 0 if a pause or concurrency limit blocks
+    it."""
     limit, subject, running, cost = demand
     if limit.paused_ms or (limit.concurrency and running >= limit.concurrency):
         return 0
@@ -60,7 +62,8 @@ def opens_ms(state: State, demand: Demand) -> int:
 
 
 def soonest_ms(state: State, view: JobView, before: int) -> int:
-    """When rates let this job start at the earliest, behind so many of its like."""
+    """Return the earliest start that rate limits allow for this job, behind `before` similar
+    jobs."""
     tables, found = state.tables, 0
     for limit, subject, _, cost in limits_of(state, view):
         free_ns = max(tables.starts.free_ns(subject, limit.rate), state.now_ms * MS_NS)
@@ -70,7 +73,7 @@ def soonest_ms(state: State, view: JobView, before: int) -> int:
 
 
 def taken_locks(state: State, job_id: int) -> list[Lock]:
-    """The locks that the job needs and somebody else holds."""
+    """Return the locks that the job needs and that have too few free places."""
     turn, locks = state.tables.turns.get(job_id), state.tables.locks
     wants = turn.wants.items() if turn is not None else ()
     return [locks.by_name[name] for name, places in wants if not locks.has_room(name, places)]

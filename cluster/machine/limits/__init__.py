@@ -1,1 +1,7 @@
-"""What holds jobs back: limits on what runs and what starts, and breakers."""
+"""Concurrency limits, rate limits and circuit breakers, which delay the start of jobs.
+
+`table` stores the configured `Limit` of each queue, task, tenant or key value. `starts` holds
+the state of the rate limiters, and `breakers` the state of the circuit breakers.
+`jobs.admission` enforces all three when an assignment is applied, so the limits also hold across
+a change of leader.
+"""

@@ -1,11 +1,11 @@
-"""Breakers: while what jobs call is down, they are held back and not failed.
+"""Circuit breakers, which hold jobs back instead of failing them while a dependency is down.
 
-A breaker belongs to a task name or to one value of a key. So many failures in a row that mean an
-outage open it. From then on one job at a time tries, the first after a pause; when one succeeds,
-all go on. Whether a failure means an outage is decided by who proposes the command.
+A breaker belongs to a task or to one value of a key. It opens after a configured number of
+consecutive outage failures. While it is open, one probe job runs at a time, after a pause. A
+successful probe closes it. The leader decides which failures indicate an outage.
 
-An open breaker is a limit like others: one at a time, and one in each pause. So whoever asks what
-may start needs to know nothing of it.
+An open breaker is expressed as an ordinary `Limit` (one job at a time, one start per pause), so
+admission needs no special case for it.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
-PROBE_MS = 30_000  # where nobody said another pause
-PUT_OFF_MS = 1_000  # behind the next probe, so that it is another job's turn to try
+PROBE_MS = 30_000  # the default pause between probes
+PUT_OFF_MS = 1_000  # added to the pause, so that a different job is the next probe
 
 
 class Breaker(Struct, array_like=True, frozen=True, gc=False):
-    """The failures of a task name, or of one value of the key `name`. Without a row nothing has
-    failed."""
+    """The circuit breaker of a task, or of one value of the key `name`. A closed breaker without
+    failures has no row."""
 
     name: Name
     value: Value = ""
     in_a_row: Count = 0
-    opened_ms: Ms = 0  # 0: closed, so all may start
+    opened_ms: Ms = 0  # 0: closed
     probe_ms: Ms = PROBE_MS
-    note: str = ""  # of whoever opened it by hand
-    probe_id: int = 0  # the job that tries
+    note: str = ""  # given when it was opened manually
+    probe_id: int = 0  # the running probe job
 
     @property
     def subject(self) -> Subject:
@@ -61,7 +61,7 @@ class Breaker(Struct, array_like=True, frozen=True, gc=False):
 
 
 def breaker_of(subject: Subject) -> Subject:
-    """The breaker of a task name or of a value of a key."""
+    """Return the subject that identifies the breaker of a task or key value."""
     return Subject("breaker", subject.name, subject.value)
 
 
@@ -76,7 +76,8 @@ class SetBreaker(Struct, array_like=True, frozen=True, gc=False, tag=54):
 
 
 class Breakers(Rows[Subject, Breaker]):
-    """The table; `open` is asked for what may start, `probes` are jobs that try."""
+    """The table of circuit breakers. `open` indexes the open ones, and `probes` maps each running
+    probe job to its breakers."""
 
     section = "breakers"
     row = Breaker
@@ -89,8 +90,8 @@ class Breakers(Rows[Subject, Breaker]):
         self._of_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
 
     def make_room(self, state: State, subject: Subject) -> bool:
-        """Whether there is room for a new breaker. If the table is full, the owner's breaker whose
-        last failure is the oldest is forgotten, provided that it is closed."""
+        """Return whether there is room for a new breaker. If the table is full, evict the owner's
+        breaker with the oldest last failure, provided that it is closed."""
         if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
             return True
         own = self._of_owner.get(subject.owner, {})
@@ -129,7 +130,7 @@ class Breakers(Rows[Subject, Breaker]):
                 del self.probes[row.probe_id]
 
     def try_with(self, subject: Subject, job_id: int) -> None:
-        """This job starts to see whether all goes well again."""
+        """Record that this job is the breaker's probe."""
         self.put(replace(self._rows[subject], probe_id=job_id))
 
     def set_back(self, shift: Shift) -> None:
@@ -140,13 +141,14 @@ class Breakers(Rows[Subject, Breaker]):
         rows = self._rows.values()
         assert self.open == {row.subject: row for row in rows if row.opened_ms}, "open otherwise"
         tries = sorted((row.probe_id, row.subject) for row in rows if row.probe_id)
-        told = sorted((job_id, each) for job_id, some in self.probes.items() for each in some)
-        assert tries == told, "others try"
+        indexed = sorted((job_id, each) for job_id, some in self.probes.items() for each in some)
+        assert tries == indexed, "others try"
         assert all(row.in_a_row or row.opened_ms for row in rows), "a breaker that counts nothing"
 
 
 def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
-    """The breakers that this job may open or close, each with its limit."""
+    """Yield the breakers that this job may open or close, each with the limit that configures
+    it."""
     name, limits = job.kind.spec.name, tables.limits
     names = [name]
     if limits.knows_tenants and (own := own_task(job.kind.lane)):
@@ -161,8 +163,8 @@ def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]
 
 
 def fail_by_outage(state: State, job: Job) -> bool:
-    """An attempt of a running job failed, and that means an outage. True: a breaker is open, so the
-    job is held back."""
+    """Count an outage failure against a running job's breakers. Returns whether one of them is
+    open, in which case the job is held back."""
     table, now_ns, is_held = state.tables.breakers, state.now_ms * MS_NS, False
     for subject, rule in [*_watched(state.tables, job)]:
         row = table.find(subject)
@@ -184,22 +186,21 @@ def fail_by_outage(state: State, job: Job) -> bool:
 
 
 def _pause(state: State, row: Breaker, now_ns: int) -> None:
-    """Let the next job try after a whole pause."""
+    """Make the next probe wait for a full pause."""
     state.tables.starts.forget(row.subject)
     state.tables.starts.book(row.subject, row.limit.rate, 1, now_ns)
     state.tables.job_keys.freed.append(row.subject)
 
 
 def put_off_ms(state: State, job: Job) -> int:
-    """When a job that is held back may try again."""
+    """Return the time at which a job that an open breaker held back is due again."""
     opened = [state.tables.breakers.open.get(each) for each, _ in _watched(state.tables, job)]
     pauses = [row.probe_ms for row in opened if row is not None]
     return state.now_ms + max(pauses, default=0) + PUT_OFF_MS
 
 
 def succeed(state: State, job: Job) -> None:
-    """A job completed, so what it calls answers. An open breaker closes only by the job that
-    tries."""
+    """Reset the breakers of a job that completed. Only its probe job closes an open breaker."""
     table = state.tables.breakers
     for subject, _ in [*_watched(state.tables, job)]:
         row = table.find(subject)
@@ -214,7 +215,7 @@ def _close(state: State, row: Breaker) -> None:
 
 
 def stop_trying(state: State, job_id: int) -> None:
-    """The attempt ended and told nothing of an outage: another job may try at once."""
+    """Let another probe start at once, because this one ended without a verdict on the outage."""
     table = state.tables.breakers
     for subject in [*table.probes.get(job_id, ())]:
         row = table.find(subject)
@@ -226,8 +227,8 @@ def stop_trying(state: State, job_id: int) -> None:
 
 @reduces(SetBreaker)
 def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
-    """An open one stays as it is when it is opened again; one that is opened by hand closes when a
-    job succeeds, like others."""
+    """Open or close a breaker manually. Opening an open breaker changes nothing. A manually opened
+    breaker also closes when a probe succeeds."""
     table, limits = state.tables.breakers, state.tables.limits
     counted = Subject(command.kind, command.name, command.value)
     subject = breaker_of(counted)
@@ -247,7 +248,7 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: SetBreaker) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetBreaker) -> tuple[str, Any]:
     subject = Subject(command.kind, command.name, command.value)
     row = state.tables.breakers.find(breaker_of(subject))
     shown = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
@@ -257,7 +258,7 @@ def _look(state: State, command: SetBreaker) -> tuple[str, Any]:
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     tasks = all_tasks(state, tenant)
     for row in [*state.tables.breakers.rows()]:
-        if row.value and row.name.startswith(f"{tenant}."):  # of a key: tasks have no value
+        if row.value and row.name.startswith(f"{tenant}."):  # a key's breaker: tasks have no value
             command = SetBreaker("key", row.name, row.value, is_open=False)
         elif row.name.startswith(tasks):
             command = SetBreaker("task", row.name, "", is_open=False)
@@ -272,7 +273,7 @@ NOUN = Noun(
     level=SHARING,
     tables=(Breakers,),
     audited={SetBreaker: "change"},
-    look=_look,
+    look=_audit_view,
     of_tenants=("breaker of task", "breaker of key"),
     forget=_forget,
     refusals={

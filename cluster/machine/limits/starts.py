@@ -1,8 +1,8 @@
-"""What is owed for the starts of jobs whose rate is limited: one moment for each limited thing, see
-`limits`.
+"""The state of the rate limiters (GCRA): for each subject, the time at which its debt is paid off.
 
-Where a rate lets one start at a time, a late one would put off all that follow. So the next one may
-come earlier, and the moments of the last ones tell whether a period would see too many for it.
+Each start adds one interval of *debt*. If a rate allows only one start at a time, a late start
+would delay all later ones. The next start may therefore come earlier, and the times of the recent
+starts ensure that no period has too many.
 """
 
 from __future__ import annotations
@@ -31,13 +31,12 @@ from cluster.plan import Ms
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-LATE_NS = 100 * MS_NS  # or an interval: who comes later begins anew, as after a pause
+LATE_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
 
 
 class Owed(Struct, array_like=True, frozen=True, gc=False):
-    """From `free_ms` and `rest_ns` on, nothing is owed for the starts of a limited thing. The last
-    one was at `started_ms`, under a rate with this interval and tolerance. `early_ns` and `recent`
-    are those of `Debt`."""
+    """A `Debt` in a snapshot. The debt is paid off at `free_ms` plus `rest_ns`. The last start was
+    at `started_ms`, under a rate with this interval and tolerance."""
 
     kind: Kind
     name: Name
@@ -47,14 +46,14 @@ class Owed(Struct, array_like=True, frozen=True, gc=False):
     started_ms: Ms = 0
     interval_ns: Ns = 0
     tolerance_ns: Ns = 0
-    early_ns: Ns = 0  # from level BILLS on, as the next one
+    early_ns: Ns = 0  # this and the next field exist from level BILLS on
     recent: tuple[Ms, ...] = ()
 
 
 class Debt(NamedTuple):
-    """As `Owed`, of one thing. Where one may start at a time, the next one may do so by `early_ns`
-    before nothing is owed, and `recent` are the moments of the last ones, as many as a period may
-    have."""
+    """The state of one rate limiter, whose debt is paid off at `free_ns`. For rates that allow one
+    start at a time, the next start may come `early_ns` sooner, and `recent` holds the times of up
+    to one period's starts."""
 
     free_ns: int
     started_ms: int
@@ -71,15 +70,15 @@ class Debt(NamedTuple):
         return self.interval_ns == rate.interval_ns and self.tolerance_ns == rate.tolerance_ns
 
     def next_ns(self, rate: Rate) -> int:
-        """When the next start may be, if this rate holds now."""
+        """Return the earliest time of the next start under this rate."""
         next_ns = self.free_ns - self.early_ns if self.is_of(rate) else self.under(rate)
         if rate.is_single and len(self.recent) >= rate.count:
-            after_ms = rate.period_ms + LATENESS_MS  # as jobs reach their workers unevenly
+            after_ms = rate.period_ms + LATENESS_MS  # a margin, because delivery times vary
             next_ns = max(next_ns, (self.recent[-rate.count] + after_ms) * MS_NS)
         return next_ns
 
     def after(self, before: Debt | None, rate: Rate, units: int, now_ns: int) -> Debt:
-        """This one, but for what may be made up for. So many units have just begun."""
+        """Return this debt with its catch-up allowance updated after `units` starts."""
         early_ns, recent = 0, (self.started_ms,) * min(units, rate.count)
         if before is not None:
             recent = (*before.recent, *recent)[-rate.count :]
@@ -90,9 +89,9 @@ class Debt(NamedTuple):
         return self._replace(early_ns=early_ns, recent=recent)
 
     def under(self, rate: Rate) -> int:
-        """From when on nothing would be owed if this rate had held: it remembers one of its periods
-        at most. Of the starts that are owed for, only the last one's moment is known: the others
-        count as late as they may have been."""
+        """Return when the debt would be paid off under a different rate, capped at one period of
+        that rate. Only the time of the last start is known, so earlier starts count as late as
+        possible."""
         if not self.interval_ns or self.is_of(rate):
             return self.free_ns
         started_ns = self.started_ms * MS_NS
@@ -105,15 +104,15 @@ class Debt(NamedTuple):
 
 
 class Starts:
-    """What is owed for starts, who began last at the end. What is paid is forgotten: two are
-    looked at for one that comes. A new rate changes nothing here: whoever asks says what holds."""
+    """The table of rate limiter states. Each start checks two old entries and drops those that are
+    paid off. Changing a rate does not touch this table, because callers pass the current rate."""
 
     section = "starts"
     row = Owed
 
     def __init__(self) -> None:
         self._debts: OrderedDict[Subject, Debt] = OrderedDict()
-        self.makes_up = False  # before BILLS, for what began late
+        self.makes_up = False  # whether late starts are caught up, from level BILLS on
 
     def __len__(self) -> int:
         return len(self._debts)
@@ -132,13 +131,13 @@ class Starts:
             )
 
     def free_ns(self, subject: Subject, rate: Rate) -> int:
-        """When the next one may begin, if this rate holds now."""
+        """Return the earliest time of the subject's next start under this rate."""
         debt = self._debts.get(subject)
         return 0 if debt is None else debt.next_ns(rate)
 
     def book(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> bool:
-        """Count so many starts that begin now. Returns whether the next one may come much sooner
-        than they let expect, as they are late."""
+        """Record `units` starts. Returns whether they were late enough that the next start may come
+        much sooner than one interval from now."""
         before = self._debts.get(subject)
         booked = self._owe(subject, rate, units, now_ns)
         if self.makes_up and rate.is_single:
@@ -165,13 +164,14 @@ class Starts:
         return debt
 
     def correct(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> None:
-        """A start has cost so much more, or less."""
+        """Adjust the debt by `units`, which may be negative, after a job has reported its actual
+        cost."""
         self._owe(subject, rate, units, now_ns)
         if self._debts[subject].free_ns <= now_ns:
             self.forget(subject)
 
     def forget(self, subject: Subject) -> None:
-        """Forget what is owed."""
+        """Reset the subject's rate limiter."""
         self._debts.pop(subject, None)
 
     def set_back(self, shift: Shift) -> None:

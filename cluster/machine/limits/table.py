@@ -1,10 +1,10 @@
-"""How many jobs of a queue, of a tenant, of a task name or with a key run at a time, or start.
+"""Concurrency and rate limits for queues, tenants, tasks and key values.
 
-A limit on the number of running jobs needs no counter of its own: what runs is counted already. One
-on starts needs one moment for each thing that is limited: the time from which nothing is owed any
-more. A start moves it on, and may happen as long as it is not too far ahead (GCRA, the leaky bucket
-as a meter). No timer refills anything, and a new leader reads the same moment. Where only a few may
-start in a period, their moments are kept as well: see `starts`.
+A concurrency limit uses the existing counts of running jobs. A rate limit uses GCRA (a leaky bucket
+as a meter) and needs one timestamp per subject: the time at which its debt is paid off. Each start
+advances that time, and is allowed while the time is not too far ahead. No timer refills anything,
+and a new leader reads the same timestamp. For low rates, `starts` also keeps the times of recent
+starts.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 LIMITS_MAX, LIMITS_SHARE = 100_000, 1_000
 NAME_CHARACTERS_MAX = 200
 MS_NS = 1_000_000
-DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # so that no moment leaves the bounds of a snapshot
-LATENESS_MS = 20  # of a leader that gives the next start as soon as it may be
-LATE_SHARE = 40  # of so many starts one may be given up, so that a late one is made up for
+DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # keeps timestamps within the bounds of a snapshot
+LATENESS_MS = 20  # how late a leader may be with an allowed start
+LATE_SHARE = 40  # one start in 40 may be sacrificed to catch up on late ones
 UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-SHOWN_IF_SAID = (
+SHOWN_IF_SET = (
     "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
 )  # fmt: skip
 
-# The last one is never set: see `breakers`.
+# No stored limit has the kind "breaker": see `breakers`.
 Kind = Literal["queue", "task", "key", "tenant", "breaker"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
@@ -49,8 +49,8 @@ Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
 
 
 class Subject(NamedTuple):
-    """What a limit is for: a queue, a task name, or one `value` of the key `name`. Without `value`:
-    every value of that key that has no limit of its own."""
+    """The target of a limit: a queue, a task, a tenant, or one `value` of the key `name`. For a
+    key, an empty `value` means every value that has no limit of its own."""
 
     kind: Kind
     name: str
@@ -66,15 +66,17 @@ class Subject(NamedTuple):
 
     @property
     def is_awaited(self) -> bool:
-        """As far as is known: see `Place`."""
+        """Always True, because a plain subject does not track waiting jobs as `KeyUsage` does."""
         return True
 
 
 class Rate(Struct, array_like=True, frozen=True, gc=False):
-    """`count` starts in each `period_ms`, `burst` of them at once; `count` 0: as many as like to.
+    """A rate of `count` starts per `period_ms`, with up to `burst` at once. `count` 0 means
+    unlimited.
 
-    What follows from that was worked out by whoever proposed it: the time that one start takes, and
-    how much of it may be owed."""
+    The proposer precomputes the GCRA parameters: `interval_ns` is the cost of one start, and
+    `tolerance_ns` the largest debt allowed.
+    """
 
     count: Count
     period_ms: Ms = 0
@@ -84,7 +86,8 @@ class Rate(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def is_single(self) -> bool:
-        """Whether several may start, one at a time: fewer than LATE_SHARE in a period."""
+        """Whether this is a low rate (2 to LATE_SHARE - 1 per period) whose jobs start one at a
+        time."""
         return self.count > 1 and not self.burst and self.tolerance_ns == self.interval_ns
 
 
@@ -92,21 +95,21 @@ NO_RATE = Rate(0)
 
 
 def rate_of(count: int, period_ms: int, burst: int) -> Rate:
-    """Without a burst no period ever sees more than `count` starts, wherever it begins: as many as
-    make up for a late leader come at once, and the others a little slower for it; of a few, one
-    comes at a time, and `starts` makes up for late ones. Raises ValueError for what would be owed
-    for more than a year."""
+    """Build a `Rate`. Without a burst, no sliding window of one period has more than `count`
+    starts. A few may start together to catch up after a late leader, and the interval is slightly
+    longer in return. At low rates jobs start one at a time, and `starts` catches up. Raises
+    ValueError if the debt could exceed a year."""
     period_ns = period_ms * MS_NS
     at_once = burst or 1 + max(count * LATENESS_MS // period_ms, count // LATE_SHARE)
     spread = count if burst else count - at_once + 1
     interval_ns = -(-period_ns // spread)
     if at_once * interval_ns > DEBT_MAX_NS:
-        raise ValueError("a burst of more than a year's starts")
+        raise ValueError("the burst is too large: it allows more than a year's starts at once")
     return Rate(count, period_ms, burst, interval_ns, at_once * interval_ns)
 
 
 def rate_text(rate: Rate) -> str | None:
-    """As it is written in requests."""
+    """Format a rate as in API requests, such as `10/s`. Returns None for no rate."""
     if not rate.count:
         return None
     fitting = ((u, ms) for u, ms in reversed(UNITS_MS.items()) if not rate.period_ms % ms)
@@ -116,8 +119,9 @@ def rate_text(rate: Rate) -> str | None:
 
 
 class Limit(Struct, array_like=True, frozen=True, gc=False):
-    """`concurrency` jobs run at a time, 0: as many as like to. Of a queue, `fair_by` is the key
-    whose values share it; of such a value, `weight` is how much it gets, 0: as much as others."""
+    """The limits of one subject. `concurrency` is the maximum of running jobs (0: unlimited). For a
+    queue, `fair_by` is the key whose values share the queue fairly. For such a value, `weight` is
+    its share (0: the default)."""
 
     kind: Kind
     name: Name
@@ -126,13 +130,13 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     rate: Rate = NO_RATE
     weight: Count = 0
     fair_by: Value = ""
-    paused_ms: Ms = 0  # since when nothing of this key starts; 0: it is not paused
+    paused_ms: Ms = 0  # when this key was paused; 0: not paused
     note: str = ""
-    breaker: Count = 0  # so many failures in a row hold jobs back; 0: none do
-    probe_ms: Ms = 0  # the pause before one tries again; 0: the usual one
-    aging_ms: Ms = 0  # of a queue: a waiting job gets one priority more urgent in this time
-    by_deadline: bool = False  # of a queue: within a priority the earliest deadline comes first
-    sticky_by: Value = ""  # of a queue: jobs with the same value of this key go to the same worker
+    breaker: Count = 0  # consecutive failures that open the circuit breaker; 0: no breaker
+    probe_ms: Ms = 0  # the pause between probes; 0: the default
+    aging_ms: Ms = 0  # for a queue: waiting this long gains a job one priority level
+    by_deadline: bool = False  # for a queue: earliest deadline first within a priority
+    sticky_by: Value = ""  # for a queue: jobs with equal values of this key use the same worker
 
     @property
     def subject(self) -> Subject:
@@ -140,12 +144,12 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def says_nothing(self) -> bool:
-        said = (self.concurrency, self.rate.count, self.weight, self.fair_by, self.paused_ms)
+        options = (self.concurrency, self.rate.count, self.weight, self.fair_by, self.paused_ms)
         order = (self.aging_ms, self.by_deadline, self.sticky_by)
-        return not (any(said) or self.breaker or any(order))
+        return not (any(options) or self.breaker or any(order))
 
     def filled_in(self, each: Limit) -> Limit:
-        """The limit of one value of a key. What it leaves open is as in the limit for all
+        """Return this key value's limit with its unset options taken from `each`, the limit for all
         values."""
         return replace(
             self,
@@ -160,18 +164,19 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def is_own_task(self) -> bool:
-        """Of the tasks of one tenant."""
+        """Whether this limit applies to a task of one tenant."""
         return self.kind == "task" and OF_TENANT in self.name
 
     @property
     def is_odd_key(self) -> bool:
-        """Of a key, and more than a number of running jobs."""
+        """Whether this key limit has a rate or a pause, and so needs more than a concurrency
+        check."""
         return self.kind == "key" and bool(self.rate.count or self.paused_ms)
 
     def room(self, running: int, free_ns: int, now_ns: int, cost: int = 1) -> int:
-        """How many jobs may start now, beside those `running`, if nothing is owed from `free_ns`
-        on and each costs as many starts as `cost`. One that costs more than may be owed starts when
-        nothing is."""
+        """Return how many more jobs may start now, given the `running` jobs and a debt that ends at
+        `free_ns`. Each job counts as `cost` starts. A job that costs more than the tolerance starts
+        once there is no debt."""
         if self.paused_ms:
             return 0
         room = max(self.concurrency - running, 0) if self.concurrency else COUNT_MAX
@@ -189,7 +194,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
-    """Change what a limit says; None leaves it as it is, 0 takes it away."""
+    """Change the options of a limit. None leaves an option unchanged, and 0 removes it."""
 
     kind: Kind
     name: Name
@@ -199,7 +204,7 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     weight: Count | None = None
     fair_by: Value | None = None
     paused: bool | None = None
-    note: str = ""  # of the pause
+    note: str = ""  # the reason for the pause
     breaker: Count | None = None
     probe_ms: Ms | None = None
     aging_ms: Ms | None = None
@@ -208,7 +213,7 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
 
 
 class Limits(Rows[Subject, Limit]):
-    """The table, and the limits of queues and names apart: asked for all that is assigned."""
+    """The table of limits, with indexes by queue, task, tenant and key for the assignment path."""
 
     section = "limits"
     row = Limit
@@ -220,17 +225,17 @@ class Limits(Rows[Subject, Limit]):
         self.queues = Ordered[str, Limit]()
         self.tasks = Ordered[str, Limit]()
         self.tenants: dict[str, Limit] = {}
-        self.keys: Counter[str] = Counter()  # how many limits name a key
-        self.own_tasks: dict[str, Limit] = {}  # those of tasks that belong to a tenant
+        self.keys: Counter[str] = Counter()  # the number of limits on each key
+        self.own_tasks: dict[str, Limit] = {}  # limits on tasks of one tenant
         self.knows_tenants = True  # False before HOLDS
-        self._each: dict[str, Limit] = {}  # by key: what is said of all values
-        # Before CORRECTIONS nothing of that held for a value of which anything else was said.
+        self._each: dict[str, Limit] = {}  # each key's limit for all values
+        # Whether a value's own limit inherits from the limit for all values (from CORRECTIONS on).
         self.fills_in = False
-        self._filled_in: dict[Subject, Limit] = {}  # as far as somebody has asked
-        # By key, how many jobs of each value may run; 0: some value has a limit of its own.
+        self._filled_in: dict[Subject, Limit] = {}  # cache for `of_key`
+        # Each key's concurrency limit per value, or 0 if some value has a limit of its own.
         self.most: dict[str, int] = {}
-        self.breakers = 0  # how many limits hold jobs back while what they call is down
-        self.odd_keys = 0  # how many limits of keys say more than how many jobs run
+        self.breakers = 0  # the number of limits with a circuit breaker
+        self.odd_keys = 0  # the number of key limits with a rate or a pause
         self.usage = Usage()
 
     def find(self, subject: Subject) -> Limit:
@@ -249,8 +254,9 @@ class Limits(Rows[Subject, Limit]):
         return found
 
     def lets(self, places: Places, *, going: bool = False) -> bool:
-        """Whether one more job may run at these places, where no limit of a key is an odd one.
-        With `going` those count that a leader has given out."""
+        """Return whether the concurrency limits of these key values allow one more job. Valid only
+        if no key limit has a rate or a pause. `going` also counts assignments that are not yet
+        committed."""
         for place in places:
             running = place.running + place.going if going else place.running
             if running >= self.most.get(place.name, COUNT_MAX):
@@ -359,14 +365,14 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: SetLimit) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
     subject = Subject(command.kind, command.name, command.value)
     row = state.tables.limits.find(subject)
     shown = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
         shown["breaker"] = row.breaker
     if state.level >= BILLS:
-        shown |= {name: value for name in SHOWN_IF_SAID if (value := getattr(row, name))}
+        shown |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
     name = audited_name(state, " ".join(subject).strip())
     return f"limit of {name}", None if row.says_nothing else shown
 
@@ -390,7 +396,7 @@ NOUN = Noun(
     level=SHARING,
     tables=(Limits,),
     audited={SetLimit: "change"},
-    look=_look,
+    look=_audit_view,
     of_tenants=("limit of queue", "limit of task", "limit of key"),
     tenants=("limit of tenant",),
     forget=_forget,

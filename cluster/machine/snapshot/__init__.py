@@ -1,7 +1,8 @@
-"""State to bytes and back. Runs in a forked child when writing, so it only reads.
+"""Serialises the state to a snapshot (`dump`) and rebuilds it (`load`).
 
-Rows keep their order, counts and timers are rebuilt from rows, so a restored replica behaves like
-one that replayed the log. What the records look like stands in `format`.
+`dump` runs in a forked child and only reads. Rows keep their order, and counts and timers are
+rebuilt from the rows, so a restored replica behaves like one that replayed the log. `format`
+defines the records.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def dump(state: State) -> Iterator[bytes]:
     for section, table in state.tables.standalone.items():
         if not len(table):
             continue
-        if section in PACKED:  # to ask the table for its type would take longer
+        if section in PACKED:  # faster than checking the table's type
             sections[section] = cast(RecordTable, table).records()
         else:
             sections[section] = lists(cast(Table, table).rows())
@@ -59,7 +60,7 @@ def dump(state: State) -> Iterator[bytes]:
 
 
 def _sections_of(state: State) -> dict[str, Iterable[object]]:
-    """The records of all that is no table of its own."""
+    """Return the records of the sections that are not standalone tables."""
     tables = state.tables
     specs = {id(row): position for position, row in enumerate(tables.specs.values())}
     rows = ((False, tables.jobs.rows), (True, tables.jobs.apart))
@@ -117,9 +118,8 @@ def load(
     highest_level: int = HIGHEST_LEVEL,
     spill: Callable[[Functions], None] | None = None,
 ) -> State:
-    """Rebuild a state. Raises ValueError, naming the section, for anything malformed, and for one
-    of a higher feature level. `spill` may move the step results that were loaded so far out of
-    memory."""
+    """Rebuild a state from a snapshot. Raises ValueError if a section is malformed or the feature
+    level is too high. `spill` may move the step results that were loaded so far out of memory."""
     loader = Loader(highest_level)
     for section, body in _sections(chunks):
         try:
@@ -132,7 +132,8 @@ def load(
 
 
 def changed(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Iterator[bytes]:
-    """The same with each record replaced by `change(record, section)`. Raises ValueError."""
+    """Yield the snapshot with each record replaced by `change(record, section)`. Raises
+    ValueError."""
     for section, body in _sections(chunks):
         yield _record(section, change(body, section))
 
@@ -143,7 +144,7 @@ def digest_in(chunks: Iterable[bytes]) -> int:
 
 
 def header_in(chunks: Iterable[bytes]) -> Header:
-    """The first record alone. Raises ValueError."""
+    """Decode only the snapshot's header. Raises ValueError."""
     for section, body in _sections(chunks):
         if section == "header":
             header: Header = body
@@ -167,7 +168,7 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
 
 
 def _whole_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Records out of chunks of any sizes."""
+    """Reassemble length-prefixed records from chunks of any size."""
     buffer = bytearray()
     for chunk in chunks:
         buffer += chunk

@@ -1,4 +1,4 @@
-"""Blocks in snapshots: written as they lie in memory, checked when read."""
+"""Converts blocks of jobs to and from snapshot entries, and validates the entries that it reads."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ def _ends_of(entry: BlockEntry) -> Ends:
     data, size = entry.ends, len(entry.payloads)
     if isinstance(data, int):
         if data <= 0:
-            raise ValueError("it has a block whose payloads do not fit")
+            raise ValueError("it has a block whose payloads do not fit their offsets")
         return range(0, size + 1, data)
     if len(data) % 4:
-        raise ValueError("it has a block whose payloads do not fit")
+        raise ValueError("it has a block whose payloads do not fit their offsets")
     return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
 
 
 def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
-    """Raises ValueError for what cannot be."""
+    """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
     if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
         raise ValueError(f"it has a block in state {entry.state}")
     ends = _ends_of(entry)
@@ -54,9 +54,9 @@ def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
     if entry.gone:
         live = entry.gone.count(0)
         if len(entry.gone) != count or live + entry.gone.count(1) != count:
-            raise ValueError("it has a block whose jobs are neither there nor gone")
+            raise ValueError("it has a block with an invalid map of removed jobs")
     if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _grows(ends):
-        raise ValueError("it has a block whose payloads do not fit")
+        raise ValueError("it has a block whose payloads do not fit their offsets")
     if entry.id <= 0 or entry.id + count > next_id:
         raise ValueError("it has a block of jobs that were never created")
     gone = bytearray(entry.gone) if entry.gone else None
@@ -67,7 +67,7 @@ def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
 
 
 def bound(block: Block, entry: BlockEntry, timers: Timers) -> None:
-    """Arm the timers that end its jobs."""
+    """Restore the expiry and deadline timers of a block's jobs."""
     if not entry.expires_at_ms and not entry.deadline_ms:
         return
     extra = block.extra = JobExtra()

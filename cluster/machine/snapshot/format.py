@@ -1,7 +1,7 @@
-"""What a snapshot consists of: length-prefixed MessagePack records `[section, body]`.
+"""The snapshot format: length-prefixed MessagePack records of the form `[section, body]`.
 
-The types say what a reader may rely on; fields are appended with defaults, never reordered. Tables
-that see to themselves bring their own.
+Fields are appended with defaults and never reordered. Standalone tables define their own record
+types.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
 
 
 class BlockEntry(Struct, array_like=True, gc=False):
-    """`Block`: `ends` are its offsets, four bytes each, the lowest first, or the length of every
-    payload; `gone` is a byte per job, empty if all are there. What is gone has an empty payload.
-    Its timers follow from the rest."""
+    """A `Block` in a snapshot. `ends` holds the payload offsets as little-endian 32-bit integers,
+    or the common length of all payloads. `gone` has one byte per job, and is empty if no job has
+    left. A job that has left has an empty payload. Timers are rebuilt from the other fields."""
 
     id: int
     spec: int

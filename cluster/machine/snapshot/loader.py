@@ -1,7 +1,7 @@
-"""The reading half of snapshots: fills a new state section by section.
+"""Builds a new state from a snapshot, section by section.
 
-Timers come last, when all rows stand. Trusts nothing: what does not fit together is refused, as a
-replica that differs from the others is worse than a node that does not start.
+Timers are created last, when all rows exist. The loader refuses any inconsistency, because a
+replica that diverges is worse than a node that does not start.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_
 
 
 class Loader:
-    """`take` every section in order, then `finish`. Both raise ValueError for what cannot be,
-    `take` also KeyError, IndexError, TypeError or OverflowError."""
+    """Loads one snapshot. Call `take` for every section in order, and then `finish`. Both raise
+    ValueError for invalid data, and `take` may also raise KeyError, IndexError, TypeError or
+    OverflowError."""
 
     def __init__(self, highest_level: int) -> None:
         self._highest_level = highest_level
@@ -83,7 +84,7 @@ class Loader:
         self._take[section](body)
 
     def finish(self) -> State:
-        """The state, with its timers."""
+        """Validate the loaded state, rebuild its counts and timers, and return it."""
         if self._section != len(SECTIONS) - 1:
             raise ValueError("snapshot ends early")
         self._check_jobs()
@@ -97,7 +98,9 @@ class Loader:
         try:
             self._arm_timers()
         except (KeyError, OverflowError) as error:
-            raise ValueError(f"snapshot has a timer for nothing: {error!r}") from error
+            raise ValueError(
+                f"snapshot has a timer for a row that does not exist: {error!r}"
+            ) from error
         return self._state
 
     def _header(self, header: Header) -> None:
@@ -121,7 +124,7 @@ class Loader:
         state.version_gone = header.version_gone
         state.attempts_from = header.attempts_from or header.counts_from
         state.tokens_from, state.next_token = header.tokens_from, header.next_token
-        state.timers.wheel.advance(state.now_ms)  # empty so far, and costly to make anew
+        state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
 
     def _queues(self, names: list[str]) -> None:
         for name in names:
@@ -165,7 +168,8 @@ class Loader:
         return list(map(self._specs.__getitem__, specs))
 
     def _put(self, columns: JobColumns, rows: list[Job]) -> None:
-        """Ids grow along the table, but for those that stand apart."""
+        """Insert job rows. Their ids must ascend, unless they belong to the unordered table
+        `apart`."""
         ids, table = columns.ids, self._state.tables.jobs
         if columns.apart:
             table.apart.put_all(ids, rows)
@@ -176,7 +180,7 @@ class Loader:
             raise ValueError("it has jobs out of order")
 
     def _count(self, columns: JobColumns) -> None:
-        """Book the rows in the counts of their specs and queues."""
+        """Add the rows to the counts of their specs and queues."""
         count, specs, states = len(columns.ids), columns.specs, columns.states
         moments: Iterable[tuple[tuple[int, int], int]]
         if isinstance(specs, int) and isinstance(states, int):
@@ -262,7 +266,8 @@ class Loader:
         pass
 
     def _find_running(self) -> None:
-        """Workers know the attempts of their jobs, which stand there."""
+        """Fill in each worker's attempt numbers from the job rows, and check that both sides
+        agree."""
         tables = self._state.tables
         held = 0
         for worker in tables.workers.values():
@@ -276,7 +281,7 @@ class Loader:
             raise ValueError("snapshot has running jobs that no worker holds")
 
     def _check_jobs(self) -> None:
-        """Nobody is a row twice, or a row and in a block."""
+        """Check that no job has two rows, or both a row and a place in a block."""
         jobs = self._state.tables.jobs
         if not jobs.rows.is_disjoint(jobs.apart):
             raise ValueError("snapshot has a job twice")
@@ -287,7 +292,8 @@ class Loader:
                     raise ValueError("snapshot has a row of a job in a block")
 
     def _arm_timers(self) -> None:
-        """In any order: `Timers.take_due` makes the order of firing, insertion does not."""
+        """Create all timers. Their order does not matter, because due timers are sorted before they
+        fire."""
         tables, add = self._state.tables, self._state.timers.add
         jobs = tables.jobs
         for key, expires_ms in tables.expiries():

@@ -1,4 +1,4 @@
-"""What will be due soon: jobs that wait for a time, and the next runs of schedules."""
+"""Estimates the jobs that will become due soon: delayed jobs and the next runs of schedules."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from cluster.machine.workers.placement import Wants
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-PORTION = 500  # timers; others may run before the next ones
-LOOKED_AT = 10  # jobs of a timer, until one is found that still waits
-SPAN_MS = 5_000  # what is due within one such span is counted together
+PORTION = 500  # timers between yields
+LOOKED_AT = 10  # members of a timer to inspect for one that still waits
+SPAN_MS = 5_000  # the width of the time buckets in which jobs are counted
 
 
 class Kind(NamedTuple):
-    """What decides who may take a job, and what holds it back."""
+    """The properties of a job that decide which workers may take it and which limits apply."""
 
     queue: str
     name: str
@@ -32,12 +32,12 @@ class Kind(NamedTuple):
         return cls(*lane) if row is None else cls(*lane, row.asks, row.wants)
 
 
-Coming = Counter[tuple[Kind, int]]  # jobs, by the start of the span in which they are due
+Coming = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
 
 
 def coming(state: State, until_ms: int) -> Steps[Coming]:
-    """Jobs that will be due by then. Others may run in between, so this is about right. Jobs that
-    share a timer count as the first of them."""
+    """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
+    at a yield, and jobs that share a timer are assumed to be like the first of them."""
     found = Coming()
     for timers in state.timers.wheel.near(until_ms):
         for count, timer in enumerate(timers, 1):
@@ -69,7 +69,8 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
 
 
 def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
-    """Those that come at the pace of the last two."""
+    """Estimate a schedule's runs until `until_ms` from the interval between its last and next
+    run."""
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return

@@ -1,4 +1,4 @@
-"""Replicated time: it goes forward with every batch, and back by this command alone."""
+"""The reducer of `SetTimeBack`, the only command that moves replicated time backwards."""
 
 from __future__ import annotations
 

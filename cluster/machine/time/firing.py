@@ -1,4 +1,4 @@
-"""What happens when a replicated timer is due. Runs at the start of every batch, on every node."""
+"""The handlers of due timers. They run at the start of every batch, on every node."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from cluster.machine.workflows.table import AWAITED
 
 WAKE = lifecycle.transitions("due")
 EXPIRED = lifecycle.transitions("expire")
-EXPIRED_AT_ONCE = 100  # of keys, as each may start a step of a workflow
+EXPIRED_AT_ONCE = 100  # keys between yields; each may start a workflow step
 
 
 def fire(
     state: State, due_ms: int, kind: int, members: list[Any], effects: Effects
 ) -> Steps[None] | None:
-    """Fire all timers of one kind and moment, at once or in the steps that it returns. A member
-    whose row waits no more is skipped."""
+    """Fire the timers of one kind and due time. Returns a generator if the handler works in steps.
+    Members that no longer wait for the timer are skipped."""
     return _TIMERS[kind](state, due_ms, members, effects)
 
 
@@ -72,7 +72,7 @@ def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> 
     state.tables.undo_log.drop(int(undo_id))
 
 
-# What happens when the entry of a table expires, by the prefix of the table's keys.
+# The expiry handler of each table, by the prefix of the table's timer keys.
 EXPIRES: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
     LOCK: locks.expire,
     EVENT: _event_expired,
@@ -95,7 +95,7 @@ def _schedules_due(state: State, due_ms: int, members: list[str], effects: Effec
 
 
 def _blocks_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """A thousand jobs in one step."""
+    """Make whole blocks of scheduled jobs ready, without creating rows."""
     for block_id in members:
         block: Block | None = state.tables.jobs.blocks.get(block_id)
         if block is None or block.timer is None or block.timer.due_ms != due_ms:
@@ -108,8 +108,8 @@ def _blocks_due(state: State, due_ms: int, members: list[int], effects: Effects)
 
 
 def _jobs_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """As `State.make_ready`, unrolled: a million jobs may be due at midnight, and no heartbeat
-    leaves the node meanwhile."""
+    """Make due jobs ready. This inlines `State.make_ready`, because a million jobs may be due at
+    midnight and the node sends no heartbeat meanwhile."""
     jobs, ready = state.tables.jobs, effects.jobs_ready
     for job_id in members:
         job = jobs.row(job_id)
@@ -130,7 +130,7 @@ def _jobs_due(state: State, due_ms: int, members: list[int], effects: Effects) -
 
 
 def _jobs_overdue(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """The leader decides what becomes of them; the machine only tells."""
+    """Report attempts that have exceeded their timeout. The leader decides what happens to them."""
     for job_id in members:
         job = state.tables.jobs.row(job_id)
         if (
@@ -157,7 +157,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
         if job is None or job.extra is None or job.extra.deadline_ms != due_ms:
             continue
         if job.extra.deadline_timer is None:
-            continue  # named twice: by its own timer and by that of the block it was in
+            continue  # listed twice: by its own timer and by that of its former block
         job.extra.deadline_timer = None
         if job.state in EXPIRED:
             if not clean_up_after_deadline(state, job):
@@ -165,7 +165,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
             elif job.state == lifecycle.RETRYING:
                 due_now(state, job, effects)
         elif job.state == lifecycle.RUNNING:
-            # Without its timer it counts as overdue, so that a new leader finds it.
+            # A running job without a timer counts as overdue, so a new leader finds it too.
             state.timers.release(job)
             effects.jobs_overdue.append((job.id, job.attempt))
 

@@ -1,7 +1,7 @@
-"""Stretches that replicated time leapt over: nobody lived through them, nothing ran on time there.
+"""Records forward jumps (leaps) of replicated time, during which nothing ran on time.
 
-An idle cluster leaps from timer to timer, one that was down over its outage, and one whose clocks
-went wrong into the wrong time. When time is set back, this tells what ran while it was wrong.
+Time jumps when the cluster is idle between timers, after an outage, and when clocks go wrong. When
+time is set back, the jumps show what ran while the clock was wrong.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from itertools import starmap
 from operator import sub
 
-LEAP_MS = 60_000  # below this an occurrence is launched as one on time
-LEAPS_MAX = 100  # the shortest are forgotten first, and count as lived through
+LEAP_MS = 60_000  # an occurrence that is less late than this counts as on time
+LEAPS_MAX = 100  # the shortest are dropped first, and then count as normal time
 
-Leap = tuple[int, int]  # the last moment before, the first after
+Leap = tuple[int, int]  # the last timestamp before the jump and the first after it
 
 
 def with_leap(leaps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Leap, ...]:
-    """The leaps, with a new one at the end."""
+    """Return the jumps with a new one appended, dropping the shortest if there are too many."""
     found = [*leaps, (before_ms, after_ms)]
     if len(found) > LEAPS_MAX:
         lengths_ms = [*starmap(sub, found)]  # negative
@@ -26,24 +26,24 @@ def with_leap(leaps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Lea
 
 
 def across(leaps: Sequence[Leap], now_ms: int) -> Leap | None:
-    """The leap over this moment; None if it was lived through, or nobody knows."""
+    """Return the recorded jump that spans this timestamp, or None."""
     over = (leap for leap in leaps if 0 < leap[0] <= now_ms < leap[1])
     return next(over, None)
 
 
 def until(leaps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
-    """Those that end by `now_ms`, and since when time was wrong if this is the right one: the last
-    moment before the leap over it, else `now_ms` itself."""
+    """Return the jumps that end by `now_ms`, and when the clock went wrong if `now_ms` is the true
+    time. That is the start of the jump over `now_ms`, or else `now_ms` itself."""
     kept = tuple(leap for leap in leaps if leap[1] <= now_ms)
     over = across(leaps, now_ms)
     return kept, over[0] if over is not None else now_ms
 
 
 def lived(leaps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
-    """What of (after, until] was lived through: first and last moment of each stretch."""
+    """Yield the first and last timestamp of each part of (after, until] that no jump skipped."""
     first_ms = after_ms + 1
     for before_ms, next_ms in leaps:
-        # What was due shortly before the end of a leap was still launched as one on time.
+        # An occurrence shortly before the end of a jump was still launched as on time.
         if next_ms - LEAP_MS > first_ms:
             if first_ms <= min(before_ms, until_ms):
                 yield first_ms, min(before_ms, until_ms)

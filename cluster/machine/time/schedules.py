@@ -1,6 +1,7 @@
-"""A schedule whose time was set back: where it goes on, and what need not run again.
+"""Adjusts schedules when time is set back, so that occurrences that ran early do not run again.
 
-Which occurrence comes next is the leader's to find (`State.astray`): plans are not for the machine.
+The leader recomputes the next occurrences (`State.astray`), because the state machine does not
+evaluate plans.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from cluster.machine.time.shift import Shift, is_named
 from cluster.plan import Plan, Trigger
 
 KEPT_MS = 31 * 86_400_000
-SPANS_MAX = 1_000  # the first to come; nobody has so many unless backfills wait
+SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many
 
 
 def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
-    """Its timers are not seen to here."""
+    """Correct a schedule's timestamps and progress. The caller recreates its timers."""
     if row.accounted_ms > shift.to_ms:
-        # For a schedule that was created meanwhile nothing was due before.
+        # A schedule that was created while the clock was wrong had no earlier occurrences.
         resumed_ms = shift.since_ms if row.created_ms <= shift.since_ms else shift.to_ms
         row.ran_ahead = _ran_ahead(state, row, shift, resumed_ms)
         row.accounted_ms = resumed_ms
@@ -48,7 +49,8 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
 
 
 def _anchored(plan: Plan, shift: Shift) -> Plan:
-    """An interval without a named anchor began when it was defined, and names nothing before."""
+    """Return the plan with its implicit anchors moved back. An interval without an explicit anchor
+    starts when it was defined and has no earlier occurrences."""
 
     def moved(triggers: tuple[Trigger, ...]) -> tuple[Trigger, ...]:
         return tuple(
@@ -62,7 +64,8 @@ def _anchored(plan: Plan, shift: Shift) -> Plan:
 
 
 def _forget_waiting(row: ScheduleRow, after_ms: int) -> None:
-    """Late and buffered occurrences that are still to come will be due again."""
+    """Drop late and buffered occurrences that now lie in the future, because they will be due
+    again."""
     waiting = row.waiting
     if waiting is None:
         return
@@ -73,7 +76,7 @@ def _forget_waiting(row: ScheduleRow, after_ms: int) -> None:
 
 
 def _ran_ahead(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> array[int] | None:
-    """What ran, or is about to, of the occurrences after this moment."""
+    """Return the ranges of nominal times after `after_ms` that have run or are about to run."""
     spans = sorted(
         (max(first_ms, after_ms + 1), last_ms)
         for first_ms, last_ms in _ran(state, row, shift, after_ms)
@@ -104,18 +107,18 @@ def _ran(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> Iterato
         for nominal_ms in chain(backfill.waiting, backfill.buffer):
             yield nominal_ms, nominal_ms
     if len(known) == OUTCOMES_MAX and known[0][3] > shift.to_ms:
-        # More ended meanwhile than is remembered: whatever was on time then, and what was made up.
+        # More runs ended than are remembered. Assume that all on-time and catch-up runs happened.
         late, buffer = (waiting.late, waiting.buffer) if waiting is not None else ((), ())
         yield from lived(shift.leaps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms)
         late_ms = late[0] - 1 if late else row.accounted_ms
         for event in row.events or ():
-            # What was to be made up in an earlier wrong time may have been dropped with it.
+            # The catch-up runs of an earlier period of wrong time may have been dropped with it.
             if event.kind == "catchup" and event.at_ms > shift.to_ms:
                 yield event.nominal_ms, min(event.last_ms, late_ms)
 
 
 def without_those_that_ran(row: ScheduleRow, line: list[int]) -> tuple[list[int], list[int]]:
-    """These occurrences, without those that ran ahead of their time."""
+    """Split the occurrences into those that must still run and those that already ran early."""
     left: list[int] = []
     ran: list[int] = []
     for nominal_ms in line:
@@ -133,7 +136,7 @@ def _has_run(row: ScheduleRow, nominal_ms: int) -> bool:
 
 
 def forget_those_passed(row: ScheduleRow) -> None:
-    """Not at once: time may run ahead, and be set back, once more."""
+    """Forget early runs 31 days after their nominal time. Until then time may be set back again."""
     spans = row.ran_ahead
     while spans and spans[1] <= row.accounted_ms - KEPT_MS:
         del spans[:2]

@@ -1,13 +1,13 @@
-"""Replicated time is set back, after it had run ahead of the true one: what becomes of each moment.
+"""Corrects all timestamps in the state when replicated time is set back after running ahead.
 
-A moment is judged by when it was said. What was said before time went wrong named it rightly: it
-stays, and what became due by the leap alone and has not begun waits again. What was said while time
-was wrong, which shows by its lying in the future now, moves back as far as time does: a delay, a
-retry or a limit keeps what was left of it. A job that was submitted meanwhile for a whole second of
-the calendar keeps that.
+The correction depends on when a timestamp was recorded. One recorded before the clock went wrong
+stays, and a job that became due only through the jump waits again unless it has started. One
+recorded while the clock was wrong moves back with the clock, so a delay, retry or limit keeps its
+remaining duration. A job that was submitted for a whole second keeps that time, because a user
+probably chose it.
 
-For schedules the wrong time counts as an outage: they go on from where it began, and what ran ahead
-of its time does not run again. All timers are made anew, as the wheel only turns forward.
+Schedules treat the wrong period as an outage. They resume from its start, and occurrences that ran
+early do not run again. All timers are recreated, because the timer wheel only moves forward.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
 
 
 def set_back(state: State, to_ms: int) -> None:
-    """Go on from `to_ms`, which is before now."""
+    """Set replicated time back to `to_ms`, which must be earlier than the current time."""
     leaps, since_ms = until(state.leaps, to_ms)
     shift = Shift(state.now_ms, to_ms, since_ms, state.leaps)
     state.leaps = with_leap(leaps, since_ms, to_ms) if to_ms - since_ms >= LEAP_MS else leaps
@@ -51,55 +51,55 @@ def set_back(state: State, to_ms: int) -> None:
 
 
 class Fate(NamedTuple):
-    """What a job that waits for a moment, or waited for one, does when time is set back."""
+    """How setting time back affects a job's due time."""
 
-    waits_again: bool  # it was due by the leap alone
-    moves: bool  # it keeps what is left of its delay
+    waits_again: bool  # it became due only because time jumped
+    moves: bool  # its due time moves back, which keeps the remaining delay
 
 
 def judge(entry: Job | Block, shift: Shift) -> Fate:
     if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
         return Fate(False, False)
-    was_said_wrong = _said_ms(entry, shift) > shift.to_ms
+    decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
     if entry.state == lifecycle.READY:
-        return Fate(not was_said_wrong, False)
+        return Fate(not decided_at_wrong_time, False)
     keeps = entry.state == lifecycle.SCHEDULED and is_named(entry.run_at_ms)
-    return Fate(False, was_said_wrong and not keeps)
+    return Fate(False, decided_at_wrong_time and not keeps)
 
 
 def jobs_in(entry: Job | Block) -> int:
     return entry.live if isinstance(entry, Block) else 1
 
 
-def _said_ms(entry: Job | Block, shift: Shift) -> int:
-    """When the moment was decided for which a waiting job waits, or waited."""
+def _decided_ms(entry: Job | Block, shift: Shift) -> int:
+    """Return when the job's due time was decided."""
     if isinstance(entry, Block) or not entry.attempt:
         return entry.created_ms
     attempts = entry.extra.attempts if entry.extra is not None else None
-    if entry.failures and attempts and not _has_left(entry):
+    if entry.failures and attempts and not _is_suspended(entry):
         return attempts[-1].ended_ms
-    return shift.from_ms  # handed back, or brought back from the dead: nobody wrote down when
+    return shift.from_ms  # released or replayed at a time that was not recorded
 
 
-def _has_left(entry: Job | Block) -> bool:
-    """Whether a function waits that has left its worker, which is no end of an attempt."""
+def _is_suspended(entry: Job | Block) -> bool:
+    """Return whether the job is a suspended durable function. Suspending records no attempt."""
     attempts = entry.extra.attempts if entry.extra is not None else None
     number = attempts[-1].number if attempts else 0
     return isinstance(entry, Job) and entry.state != lifecycle.RUNNING and number < entry.attempt
 
 
 def _set_job_back(state: State, entry: Job | Block, shift: Shift) -> None:
-    fate, said_ms = judge(entry, shift), _said_ms(entry, shift)
+    fate, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
     if fate.waits_again:
         _postpone(state, entry)
     elif fate.moves:
-        entry.run_at_ms = shift.due(entry.run_at_ms, said_ms)
+        entry.run_at_ms = shift.due(entry.run_at_ms, decided_ms)
     elif entry.state in (lifecycle.READY, lifecycle.RUNNING):
         entry.run_at_ms = shift.past(entry.run_at_ms)
     if entry.extra is not None:
         attempts = entry.extra.attempts
         waits_since_ms = attempts[-1].ended_ms if attempts else entry.created_ms
-        if _has_left(entry):
+        if _is_suspended(entry):
             waits_since_ms = shift.from_ms
         set_extra_back(entry.extra, entry.created_ms, waits_since_ms, shift)
     entry.created_ms = shift.past(entry.created_ms)
@@ -112,7 +112,7 @@ def _set_job_back(state: State, entry: Job | Block, shift: Shift) -> None:
 
 
 def _set_links_back(state: State, shift: Shift) -> None:
-    """When those are due that wait for others."""
+    """Correct the due times of jobs that wait for dependencies."""
     table, live = state.tables.dependents, state.tables.jobs
     for row in [row for row in table.rows() if row.run_at_ms > shift.to_ms]:
         ids = range(row.first, row.first + row.count)

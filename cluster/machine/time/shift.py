@@ -1,4 +1,4 @@
-"""How far replicated time is set back, and what that makes of one moment."""
+"""Computes the corrected value of a single timestamp when replicated time is set back."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ SECOND_MS = 1_000
 
 
 def is_named(at_ms: int) -> bool:
-    """Whether somebody named this moment: people and calendars name whole seconds, and one delay in
-    a thousand ends on one. Late is better than early for what cannot be told apart."""
+    """Guess whether a timestamp is an absolute time that a user chose, which is assumed for whole
+    seconds. One delay in a thousand also ends on a whole second; that job runs late rather than
+    early."""
     return at_ms % SECOND_MS == 0
 
 
 def unnamed(at_ms: int) -> int:
-    """The end of a time that somebody gave, so that it does not look like a moment: who waits for
-    others has that time once it is its turn."""
+    """Move the end of a duration off a whole second, so that `is_named` does not take it for an
+    absolute time. A job that waits for other jobs then gets the full duration when its turn
+    comes."""
     return at_ms + 1 if at_ms and is_named(at_ms) else at_ms
 
 
 class Shift(NamedTuple):
-    """From the wrong time back to the right one. Time was wrong since `since_ms`, as far as the
-    leaps that led to `from_ms` tell. 0 stands for no moment and stays."""
+    """A correction of the clock from `from_ms` back to `to_ms`. According to `leaps`, the clock has
+    been wrong since `since_ms`. The timestamp 0 means none and is never changed."""
 
     from_ms: int
     to_ms: int
@@ -38,11 +40,13 @@ class Shift(NamedTuple):
     leaps: tuple[Leap, ...] = ()
 
     def past(self, at_ms: int) -> int:
-        """Something happened then: while time was wrong, if that is in the future now."""
+        """Correct the timestamp of a past event. It moves back only if it now lies in the
+        future."""
         return self._back(at_ms) if at_ms > self.to_ms else at_ms
 
     def due(self, due_ms: int, said_ms: int) -> int:
-        """Something is due then, as was said at `said_ms`."""
+        """Correct a due time that was decided at `said_ms`. It moves back if the clock was wrong
+        then."""
         return self._back(due_ms) if due_ms and said_ms > self.to_ms else due_ms
 
     def _back(self, at_ms: int) -> int:

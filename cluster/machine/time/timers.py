@@ -1,6 +1,6 @@
-"""All timers of a state whose time was set back, in a new wheel.
+"""Recreates all timers in a new wheel after time was set back.
 
-What shares a moment shares a timer, as in a state that was read from a snapshot.
+Jobs with the same due time share a timer, as they do after loading a snapshot.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ FIELDS = {EXPIRE: "expire_timer", DEADLINE: "deadline_timer", STOP: "stop_timer"
 
 
 class Rearmed:
-    """Tell it every row, with its new moments; then `arm`."""
+    """Builds the new timer wheel. Pass it every corrected job, block and schedule, then call
+    `arm`."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -54,7 +55,8 @@ class Rearmed:
         return job.extra is not None and 0 < job.extra.deadline_ms <= self._state.now_ms
 
     def _wait_extra(self, job: Job) -> None:
-        """Who may still expire waits for that; a deadline that only the leap had passed counts."""
+        """Collect a job's expiry, deadline and stop timers. A deadline that passed only through the
+        jump applies again."""
         extra = job.extra
         if extra is None:
             return

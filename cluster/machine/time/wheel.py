@@ -1,9 +1,9 @@
-"""Every replicated timer, in one wheel: due, retry, deadlines, expiry, schedules, keys, stops.
+"""The timer wheel that holds all replicated timers: due times, deadlines, expiries and schedules.
 
-A group is one timer for many jobs that share the moment, so a batch of a thousand delayed jobs
-costs one insert. Groups hold ids, not rows: a firing looks each id up and checks that the row still
-waits for this moment, so nothing has to be removed from a group. The members of a `BLOCK_DUE` group
-are blocks, by the ids of their first jobs.
+A group is one timer for many jobs with the same due time, so a thousand delayed jobs cost one
+insert. Groups hold ids instead of rows. When a timer fires, its handler checks that each job still
+waits for it, so nothing is ever removed from a group. The members of a `BLOCK_DUE` group are
+blocks, identified by their first job id.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.storage.blocks import Block
     from cluster.machine.jobs.storage.rows import Job, JobExtra
 
-# What is due in the same millisecond fires in this order.
+# Timers that are due in the same millisecond fire in this order.
 BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE, KEYS, BACKFILL, STOP = range(9)
-# Workers enforce the timeout themselves; only one that does not answer at all lets this pass.
+# Workers enforce timeouts themselves, so only an unresponsive worker exceeds this grace period.
 OVERDUE_GRACE_MS = 5_000
 TAKEN_AT_ONCE = 5_000
-SPAN_BITS = 10  # of milliseconds: about a second
+SPAN_BITS = 10  # a span is 1,024 ms
 
 Moments = dict[tuple[int, int], list[Sequence[Any]]]  # members, by due time and kind
-Due = dict[int, Moments]  # each second by itself, which is sorted in no time
+Due = dict[int, Moments]  # grouped by span, so that each sort is small
 NO_MOMENTS: Moments = {}
-SHARED_BY_MAX = 1_000  # jobs: those that wait no more are known until none does
+SHARED_BY_MAX = 1_000  # jobs per shared timer; ids stay in it until no job waits
 
 
 class TimerGroup(Struct, gc=False):
-    """`live` members still want the timer; at zero it is cancelled."""
+    """The payload of a timer. `live` members still wait for it, and at zero it is cancelled."""
 
     kind: int
     members: Sequence[int] | Sequence[str]
@@ -44,7 +44,7 @@ class TimerGroup(Struct, gc=False):
 
 
 class Timers:
-    """The wheel and the groups in it."""
+    """All timers of the state, grouped by kind and due time."""
 
     def __init__(self, now_ms: int = 0) -> None:
         self.wheel = TimerWheel(now_ms)
@@ -60,7 +60,7 @@ class Timers:
         return self.wheel.insert(due_ms, TimerGroup(kind, ids, block.live))
 
     def add_due(self, due_ms: int, job_id: int) -> Timer:
-        """For one job, as `add`. Those that come after each other for the same moment share it: a
+        """Add a due timer for one job. Consecutive jobs with the same due time share it, because a
         timer takes as much memory as a job."""
         timer = self._last_due
         if timer is not None and timer.due_ms == due_ms > self.wheel.now_ms:
@@ -73,8 +73,8 @@ class Timers:
         return self._last_due
 
     def join(self, timer: Timer, job_ids: Sequence[int]) -> None:
-        """More jobs wait for `timer`. Until somebody joins, its members may be a range: that is
-        smaller than a list of one, and the cyclic collector does not know it."""
+        """Add jobs to an existing timer. Until then its members may be a range, which is smaller
+        than a list and is not tracked by the garbage collector."""
         group = timer.payload
         assert isinstance(group, TimerGroup)
         if not isinstance(group.members, list):
@@ -84,7 +84,8 @@ class Timers:
         group.live += len(job_ids)
 
     def drop(self, timer: Timer, count: int = 1) -> None:
-        """So many members no longer wait for `timer`."""
+        """Record that `count` members no longer wait for the timer, and cancel it if none is
+        left."""
         group = timer.payload
         assert isinstance(group, TimerGroup)
         group.live -= count
@@ -92,7 +93,7 @@ class Timers:
             self.wheel.cancel(timer)
 
     def release(self, job: Job) -> None:
-        """The job no longer waits for its due or overdue timer."""
+        """Detach a job from its due or overdue timer."""
         timer = job.timer
         if timer is not None:
             job.timer = None
@@ -110,7 +111,7 @@ class Timers:
             extra.stop_timer = None
 
     def expire_key(self, key: str, expires_ms: int) -> None:
-        """Remember that `key` (prefixed by its table) may be forgotten at `expires_ms`."""
+        """Schedule the expiry of `key`, which starts with its table's prefix, at `expires_ms`."""
         bucket_ms = key_bucket(expires_ms)
         bucket = self._key_buckets.get(bucket_ms)
         if bucket is None:
@@ -126,12 +127,13 @@ class Timers:
         return len(self._key_buckets)
 
     def keys_waiting(self) -> set[str]:
-        """All keys that wait for their expiry, prefixed. A full scan, for invariants."""
+        """Return all prefixed keys that have an expiry timer. This full scan is for invariant
+        checks."""
         return {key for bucket in self._key_buckets.values() for key in bucket}
 
     def schedules_next(self, now_ms: int, most: int) -> list[str]:
-        """The schedules that are due next, if that is by now; none if more than `most` timers
-        are."""
+        """Return the schedules among the next timers that are due by `now_ms`. Returns none if
+        there are more than `most` such timers."""
         timers = self.wheel.next_timers(most)
         groups = [timer.payload for timer in timers if timer.due_ms <= now_ms]
         return [
@@ -142,7 +144,8 @@ class Timers:
         ]
 
     def take_due(self, now_ms: int) -> Steps[Due]:
-        """All that is due, for `in_order`. Lets others run in between, as it may be a million."""
+        """Remove and return all due timers, for `in_order`. It yields, because there may be a
+        million."""
         due: Due = {}
         number, span = -1, NO_MOMENTS
         timers = yield from self.wheel.advance_in_steps(now_ms)
@@ -159,8 +162,8 @@ class Timers:
 
 
 def in_order(due: Due) -> Iterator[tuple[int, int, list[Any]]]:
-    """`(due_ms, kind, members)`, in an order that does not depend on how the groups came about: a
-    replica restored from a snapshot fires in the same order."""
+    """Yield `(due_ms, kind, members)` in an order that does not depend on how the groups were
+    formed, so that a replica loaded from a snapshot fires timers in the same order."""
     for _, span in sorted(due.items()):
         for (due_ms, kind), groups in sorted(span.items()):
             yield due_ms, kind, sorted(chain.from_iterable(groups))

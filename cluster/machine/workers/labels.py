@@ -1,4 +1,4 @@
-"""Workers by their labels: whoever looks for one host among a thousand finds it at once."""
+"""An index of workers by label, for finding matching workers without a scan."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from cluster.machine.workers.table import WorkerRow
 
-NAMES_MAX = 1_000  # of labels, which are the users'
+NAMES_MAX = 1_000  # indexed label names, which users choose freely
 
 
 class WorkerLabels:
-    """Knows the names that somebody has asked for, and costs nothing before."""
+    """Indexes workers by label. A label is indexed only from its first lookup on."""
 
     def __init__(self, workers: Mapping[int, WorkerRow]) -> None:
         self._workers = workers
         self._named: dict[str, dict[str, dict[int, None]]] = {}  # name, value, worker
 
     def values(self, name: str) -> Mapping[str, Collection[int]]:
-        """The workers that have a label of this name, by its value."""
+        """Map each value of this label to the ids of the workers that have it."""
         values = self._named.get(name)
         if values is None:
             if len(self._named) >= NAMES_MAX:
@@ -31,7 +31,8 @@ class WorkerLabels:
         return values
 
     def with_all(self, labels: Iterable[tuple[str, str]]) -> Collection[int] | None:
-        """Among these are all workers with these labels; None: there is no label to go by."""
+        """Return a superset of the workers that have all these labels, or None if no label is
+        given."""
         sets = [self.values(name).get(value, ()) for name, value in labels]
         return min(sets, key=len, default=None)
 
@@ -48,6 +49,6 @@ class WorkerLabels:
                     del values[value]
 
     def check(self) -> None:
-        anew = WorkerLabels(self._workers)
+        rebuilt = WorkerLabels(self._workers)
         for name, values in self._named.items():
-            assert values == anew.values(name), f"others have a label {name}"
+            assert values == rebuilt.values(name), f"others have a label {name}"

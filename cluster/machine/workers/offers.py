@@ -1,4 +1,4 @@
-"""Whether any registered worker can give a job what it wants, and if none can, why."""
+"""Checks whether any registered worker meets a job's requirements, and explains why none does."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 NO_RELEASE = "no worker of release "
 NAMED_MAX = 5
-KNOWN_MAX = 20  # answers for jobs that differ in how much they need
+KNOWN_MAX = 20  # cached answers for jobs that differ only in resource amounts
 
-MISSING, FULL, ROOM = range(3)  # who wants more gets no more
+MISSING, FULL, ROOM = range(3)  # ordered: a larger request never gets a higher value
 
 
 class Places:
-    """Of the workers that take jobs of one queue and name. Make one for a whole list of jobs: what
-    all workers have is looked up once."""
+    """Checks requirements against the workers of one queue and task. Reuse an instance for a whole
+    list of jobs, because it caches its lookups."""
 
     def __init__(self, state: State, queue: str, name: str) -> None:
         self._state = state
@@ -34,18 +34,19 @@ class Places:
         self._known: dict[tuple[object, ...], list[tuple[Amounts, int]]] = {}
 
     def find(self, wants: Wants) -> tuple[str, bool]:
-        """Why none of them can ever give a job this, "" if one can, and whether one has room."""
+        """Return why no worker can ever meet the requirements ("" if one can), and whether one has
+        room now."""
         amounts = wants.resources
-        alike = wants.requires, wants.avoids, *(name for name, _ in amounts)
-        known = self._known.setdefault(alike, [])
+        cache_key = wants.requires, wants.avoids, *(name for name, _ in amounts)
+        known = self._known.setdefault(cache_key, [])
         least = max((found for more, found in known if covers(more, amounts)), default=MISSING)
         most = min((found for less, found in known if covers(amounts, less)), default=ROOM)
         if least < most:
-            least = self._look(wants)
+            least = self._check_workers(wants)
             known[:] = [*known[1 - KNOWN_MAX :], (amounts, least)]
         return self._missing(wants) if least == MISSING else "", least == ROOM
 
-    def _look(self, wants: Wants) -> int:
+    def _check_workers(self, wants: Wants) -> int:
         workers, bookings = self._state.tables.workers, self._state.tables.job_keys.bookings
         some = workers.labels.with_all(wants.requires)
         rows = self._takers() if some is None else self._among(workers[each] for each in some)
@@ -70,29 +71,33 @@ class Places:
                 yield row
 
     def _missing(self, wants: Wants) -> str:
-        """The first requirement that none of them meets, as a sentence."""
+        """Describe the first requirement that no worker meets."""
         workers = self._state.tables.workers
         for name, value in wants.requires:
             known = workers.labels.values(name).get(value, ())
             if not any(self._among(workers[each] for each in known)):
                 others = self._others(name)
                 if name == RELEASE:
-                    there = f"; those that are there have {others}" if others else ""
+                    there = f"; the available workers have {others}" if others else ""
                     return f"{NO_RELEASE}{value} yet{there}"
-                what = f"those that are there have {name}={others}" if others else "none is"
+                what = (
+                    f"the available workers have {name}={others}"
+                    if others
+                    else "no available worker has that label"
+                )
                 return f"it requires a worker with {name}={value}, and {what}"
         for name, value in wants.avoids:
             if all(row.spec.labels.get(name) == value for row in self._takers()):
-                return f"it avoids workers with {name}={value}, and there is no other"
+                return f"it avoids workers with {name}={value}, and there is no other worker"
         for name, amount in wants.resources:
             most = self._most_of(name)
             if most < amount:
                 there = f"more than {amount_text(most)}" if most else "any"
                 return f"it needs {amount_text(amount)} {name}, and no worker has {there}"
-        return "no worker has all that it needs at once"
+        return "no single worker has all that it needs"
 
     def _others(self, name: str) -> str:
-        """Some values of the label that they have."""
+        """List a few of the values that the workers have for this label."""
         if name not in self._values:
             values = {v for row in self._takers() if (v := row.spec.labels.get(name)) is not None}
             self._values[name] = ", ".join(nsmallest(NAMED_MAX, values))

@@ -1,8 +1,8 @@
-"""What a job needs of its worker: resources that are booked while it runs, and labels.
+"""A job's placement requirements: worker labels, and resources that it reserves while it runs.
 
-Workers say what they have in their labels: `resource.gpu` is "2". So every release and every
-language that can register a worker can do so. Amounts are counted in thousandths, as half a core is
-one: integers add up the same everywhere.
+Workers announce resources as labels, such as `resource.gpu` = "2", so workers of any release or
+language can do so. Amounts may be fractional, and are counted in thousandths because integers add
+up identically on every node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cluster.plan import COUNT_MAX, Count
 from quorate.wire.parsing import limits
 from quorate.wire.parsing.releases import RELEASE
 
-RESOURCE = "resource."  # such labels are amounts
+RESOURCE = "resource."  # prefix of the labels that announce resources
 PARTS = 1_000
 AMOUNT_MAX = limits.AMOUNT_MAX
 WANTS_MAX = limits.WANTS_MAX
@@ -32,8 +32,9 @@ Labels = Annotated[tuple[tuple[Name, Value], ...], Meta(max_length=WANTS_MAX)]
 
 
 class Wants(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
-    """By name. A job runs only where all `requires` are true and none of `avoids` is, and where
-    `prefers` are true if it can be so at once."""
+    """A job's requirements of its worker, each sorted by name. The worker must have the
+    `resources`, all labels in `requires` and none in `avoids`. A worker with the labels in
+    `prefers` is chosen if one is free."""
 
     resources: Amounts = ()
     requires: Labels = ()
@@ -42,7 +43,7 @@ class Wants(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 
 
 def release_of(wants: Wants | None) -> str:
-    """The release that the worker must have; "": any."""
+    """Return the release that the job requires of its worker, or "" for any."""
     for name, value in wants.requires if wants is not None else ():
         if name == RELEASE:
             return value
@@ -50,7 +51,7 @@ def release_of(wants: Wants | None) -> str:
 
 
 def with_release(wants: Wants | None, release: str) -> Wants | None:
-    """The same of a worker that has this release, or of any if that is ""."""
+    """Return the requirements with the required release replaced. "" removes that requirement."""
     wants = wants or Wants()
     others = {name: value for name, value in wants.requires if name != RELEASE}
     asked = {**others, RELEASE: release} if release else others
@@ -60,7 +61,7 @@ def with_release(wants: Wants | None, release: str) -> Wants | None:
 
 @lru_cache(maxsize=1_000)
 def amount_of(text: str) -> int:
-    """An amount in thousandths; 0 for a text that is none."""
+    """Parse an amount into thousandths. Returns 0 for invalid text."""
     found = _AMOUNT.fullmatch(text)
     if found is None:
         return 0
@@ -68,7 +69,7 @@ def amount_of(text: str) -> int:
 
 
 def amount_text(amount: int) -> str:
-    """An amount as people write it."""
+    """Format an amount in thousandths as a decimal number."""
     return f"{amount // PARTS}.{amount % PARTS:03d}".rstrip("0").rstrip(".")
 
 
@@ -78,7 +79,7 @@ def has(labels: Mapping[str, str], resource: str) -> int:
 
 
 def suits(labels: Mapping[str, str], wants: Wants) -> bool:
-    """Whether the job could run there if nothing else did."""
+    """Return whether an idle worker with these labels meets the requirements."""
     return (
         all(labels.get(name) == value for name, value in wants.requires)
         and not any(labels.get(name) == value for name, value in wants.avoids)
@@ -87,7 +88,8 @@ def suits(labels: Mapping[str, str], wants: Wants) -> bool:
 
 
 def covers(more: Amounts, less: Amounts) -> bool:
-    """Whether this is at least as much of everything; both name the same, in the same order."""
+    """Return whether `more` has at least as much of each resource. Both list the same names in
+    order."""
     return all(most >= least for (_, most), (_, least) in zip(more, less, strict=True))
 
 
@@ -97,11 +99,11 @@ def pleases(labels: Mapping[str, str], wants: Wants) -> int:
 
 
 class Bookings:
-    """What running jobs have taken of their workers' resources."""
+    """The resources that running jobs have reserved on each worker."""
 
     def __init__(self) -> None:
         self._taken: dict[tuple[int, str], int] = {}
-        # Workers that got something back, noted for a leader who asks. No part of the state.
+        # Workers on which resources were freed, tracked if the leader sets this. Not replicated.
         self.freed: set[int] | None = None
 
     def taken(self, worker_id: int, name: str) -> int:
@@ -119,7 +121,7 @@ class Bookings:
                 self._taken.pop(place, None)
 
     def room(self, worker_id: int, labels: Mapping[str, str], wants: Wants) -> int:
-        """How many such jobs can begin there now, as far as resources go."""
+        """Return how many jobs with these requirements fit into the worker's free resources."""
         rooms = (
             (has(labels, name) - self._taken.get((worker_id, name), 0)) // amount
             for name, amount in wants.resources

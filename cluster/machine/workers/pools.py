@@ -1,7 +1,7 @@
-"""Pools: workers that are started and stopped as one, and those that have left.
+"""Remembers worker pools (workers that are scaled together) after their workers have left.
 
-Whoever scales a pool to zero must learn when it is needed again, although nobody offers its tasks
-any more. So the last worker of each pool is remembered, also by members that came later.
+An autoscaler that scaled a pool to zero must know which jobs need it, although no worker offers
+their tasks. The state therefore keeps the registration of each pool's last worker.
 """
 
 from __future__ import annotations
@@ -19,30 +19,31 @@ from cluster.plan import Ms
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-POOL = "pool"  # the label by which users tell their pools apart
-PAST_MAX = 100  # the names are the users'; who has been away for longest is forgotten
-PAST_SHARE = 5  # that each tenant keeps beyond that limit
+POOL = "pool"  # the worker label that names its pool
+PAST_MAX = 100  # users choose the names, so the longest absent pool is evicted
+PAST_SHARE = 5  # pools that each tenant keeps beyond that limit
 
 PoolKey = tuple[str, tuple[str, ...], tuple[str, ...]]
 
 
 def pool_of(spec: WorkerSpec) -> PoolKey:
-    """Its label and its queues, which begin with the tenant. Without a label also its tasks: these
-    may change with every release of the users' code. Scaling joins keys that have the same label
-    (`LabelledPools`)."""
+    """Return the key of a worker's pool: its pool label and its tenant-prefixed queues. Tasks may
+    change with each release, so they are included only without a label. Scaling merges keys with
+    the same label (`LabelledPools`)."""
     name = spec.labels.get(POOL, "")
     return name, spec.queues, () if name else spec.tasks
 
 
 class PastPool(Struct, array_like=True, frozen=True, gc=False):
-    """What the last worker to leave has offered."""
+    """The registration of the worker that most recently left a pool."""
 
     spec: WorkerSpec
     left_ms: Ms
 
 
 class PastPools(Rows[PoolKey, PastPool]):
-    """Who left last comes last. Others of the same pool may be there."""
+    """The pools from which a worker has left, most recent last. A pool may still have other
+    workers."""
 
     section = "past_pools"
     row = PastPool
@@ -74,7 +75,7 @@ class PastPools(Rows[PoolKey, PastPool]):
 
 
 def have_served(state: State, queue: str, name: str) -> bool:
-    """Whether workers take such jobs, or the last ones of a pool that has left did."""
+    """Return whether a current worker or a remembered pool serves this queue and task."""
     return state.tables.workers.force.offers(queue, name) or any(
         name in spec.tasks and (queue in spec.queues or "*" in spec.queues)
         for spec in (row.spec for row in state.tables[PastPools].rows())
@@ -82,7 +83,7 @@ def have_served(state: State, queue: str, name: str) -> bool:
 
 
 def remember(state: State, spec: WorkerSpec) -> None:
-    """A worker has left."""
+    """Record the pool of a worker that has left."""
     if state.level >= RELAYS:
         state.tables[PastPools].put(PastPool(spec, state.now_ms))
         state.tables[PastPools].make_room(state)

@@ -1,4 +1,4 @@
-"""What an attempt pays for its slot, where the labels of its worker say a price."""
+"""Computes the cost of an attempt from the hourly price in its worker's labels."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from msgspec import Struct
 
 from quorate.wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, micros_of
 
-PER_MICRO = 1_000_000  # jobs of milliseconds cost less than a millionth, and there are millions
+PER_MICRO = 1_000_000  # a short job costs less than a millionth of a currency unit
 HOUR_MS = 3_600_000
 PAID_MAX = 2**62
 
 
 class Spent(Struct, array_like=True, frozen=True, gc=False):
-    """Money in millionths of millionths. `wasted` is what of `paid` went to attempts that failed or
-    were lost. `off_peak` and `preemptible` are what such workers cost less than regular ones."""
+    """A cost in units of 10**-12 of the currency. `wasted` is the part of `paid` for failed or lost
+    attempts. `off_peak` and `preemptible` are the savings of such workers against the regular
+    price."""
 
     paid: int = 0
     wasted: int = 0
@@ -34,16 +35,16 @@ class Spent(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Use(Struct, array_like=True, frozen=True, gc=False):
-    """What an attempt has used; 0: nobody knows."""
+    """The resources that one attempt used. 0 means unknown."""
 
     attempt: int
     cpu_us: int = 0
-    memory_bytes: int = 0  # the most at a time
-    slotless_ms: int = 0  # of its time others had its slot: it pays for the rest
+    memory_bytes: int = 0  # peak memory
+    slotless_ms: int = 0  # time without a slot, which is not charged
 
 
 class Rate(NamedTuple):
-    """`micros` are the price of an hour of all `slots`."""
+    """A worker's price. `micros` is the hourly price of all `slots`, in millionths."""
 
     micros: int
     saved: int
@@ -65,7 +66,7 @@ class Rate(NamedTuple):
 
 
 def rate_of(labels: Mapping[str, str], slots: int) -> Rate | None:
-    """None: nobody said a price."""
+    """Return a worker's price from its labels, or None if it has none."""
     price = labels.get(PRICE)
     if price is None or not slots:
         return None
@@ -74,13 +75,13 @@ def rate_of(labels: Mapping[str, str], slots: int) -> Rate | None:
 
 @lru_cache(maxsize=1_000)
 def _rate(price: str, regular: str, is_preemptible: bool, slots: int) -> Rate | None:
-    """Like workers share it."""
+    """Parse the price labels. The result is cached, so equal workers share it."""
     micros = micros_of(price)
     if micros is None:
-        return None  # a label of the users' own
+        return None  # not a price: the user has another use for this label
     return Rate(micros, max((micros_of(regular) or 0) - micros, 0), is_preemptible, slots)
 
 
 def micros(amount: int) -> int:
-    """An amount of `Spent` as people read it."""
+    """Round an amount of `Spent` to millionths of the currency."""
     return (amount + PER_MICRO // 2) // PER_MICRO

@@ -1,7 +1,7 @@
-"""Workers: who may be given jobs. Heartbeats stay out of the log; only consequences come here.
+"""The table of registered workers, with its row, commands and views.
 
-One module for all that the cluster keeps of them: row, commands, table and view. What becomes of
-the jobs of one that is gone stands in `jobs.worker_gone`.
+Heartbeats stay out of the log, and only their consequences arrive here. `jobs.ending.worker_gone`
+handles the jobs of a removed worker.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ Offer = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 class WorkerRow(Struct, gc=False):
-    """A registered worker. Jobs of `slices`, by the id of the first, began after all in `attempts`,
-    and are not there until somebody looks."""
+    """A registered worker. `attempts` maps its running jobs to their attempt numbers. `slices`
+    holds jobs that started later, by first job id, and is merged into `attempts` when `running` is
+    read."""
 
     id: int
     spec: WorkerSpec
@@ -45,7 +46,7 @@ class WorkerRow(Struct, gc=False):
 
     @property
     def running(self) -> dict[int, int]:
-        """Its attempts by job id, in the order of assignment."""
+        """The attempt number of each running job, in the order of assignment."""
         if self.slices:
             slices, self.slices = self.slices, {}
             for some in slices.values():
@@ -53,7 +54,8 @@ class WorkerRow(Struct, gc=False):
         return self.attempts
 
     def end(self, some: Slice, ids: Sequence[int], *, is_closed: bool) -> None:
-        """These jobs of a slice end, the first that are left if it is closed."""
+        """Remove finished jobs of a slice. If the slice is closed, they are its first remaining
+        jobs."""
         if some.like.id not in self.slices:
             deque(map(self.attempts.pop, ids, repeat(None)), maxlen=0)
         elif not is_closed:
@@ -63,7 +65,7 @@ class WorkerRow(Struct, gc=False):
 
 
 class WorkerEntry(Struct, array_like=True, gc=False):
-    """A row in a snapshot."""
+    """A worker in a snapshot."""
 
     id: int
     spec: WorkerSpec
@@ -81,9 +83,13 @@ class DrainWorker(Struct, array_like=True, frozen=True, gc=False, tag=16):
 
 
 class RemoveWorker(Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """A worker is gone. Said goodbye (`lost` False): its jobs return, no attempt consumed.
-    Lost: each of its jobs consumed an attempt and is retried at once or dead, unless `is_shared`:
-    something else may have taken it down, as it had several or went with other workers."""
+    """Remove a worker. After a clean shutdown (`lost` is False) its jobs are released without a
+    failure.
+
+    If the worker was lost, each of its jobs uses up an attempt and is retried at once or fails.
+    `is_shared` waives that: something else may have caused the loss, because the worker ran several
+    jobs or was lost together with other workers.
+    """
 
     worker_id: int
     lost: bool = False
@@ -92,15 +98,15 @@ class RemoveWorker(Struct, array_like=True, frozen=True, gc=False, tag=17):
 
 
 class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
-    """A known worker came back with a new offer."""
+    """Replace the queues, tasks, slots and labels of a registered worker that has reconnected."""
 
     worker_id: int
     spec: WorkerSpec
 
 
 class Workforce:
-    """What registered workers offer together. It is counted as they come and go, because nobody may
-    walk through a hundred thousand rows to ask. Draining workers count for their slots only."""
+    """Totals over all registered workers, updated incrementally because there may be a hundred
+    thousand. Draining workers count only towards `slots`."""
 
     __slots__ = ("_offers", "active", "slots")
 
@@ -129,13 +135,13 @@ class Workforce:
             del self._offers[offer]
 
     def offers(self, queue: str, name: str) -> bool:
-        """Whether some worker would be given such a job."""
+        """Return whether any active worker serves this queue and task."""
         return any(
             name in tasks and (queue in queues or "*" in queues) for queues, tasks in self._offers
         )
 
     def takers(self, queue: str, name: str) -> int:
-        """How many active workers offer this queue and this name; an empty text: any."""
+        """Return how many active workers serve this queue and task. An empty string matches any."""
         return sum(
             count
             for (queues, tasks), count in self._offers.items()
@@ -143,7 +149,7 @@ class Workforce:
         )
 
     def by_queues(self) -> dict[tuple[str, ...], int]:
-        """How many active workers serve the same queues."""
+        """Return the number of active workers for each combination of queues."""
         found: dict[tuple[str, ...], int] = {}
         for (queues, _), count in self._offers.items():
             found[queues] = found.get(queues, 0) + count
@@ -158,7 +164,7 @@ class Workforce:
 
 
 class Workers(dict[int, WorkerRow]):
-    """The table, by id."""
+    """The table of workers, by id."""
 
     section = "workers"
     row = WorkerEntry
@@ -167,7 +173,7 @@ class Workers(dict[int, WorkerRow]):
         super().__init__()
         self.force = Workforce()
         self.labels = WorkerLabels(self)
-        self.rates: dict[int, Rate] = {}  # of those that say a price
+        self.rates: dict[int, Rate] = {}  # prices of the workers that have one
 
     def add(self, row: WorkerRow) -> None:
         self[row.id] = row
@@ -191,7 +197,8 @@ class Workers(dict[int, WorkerRow]):
             self.rates.pop(row.id, None)
 
     def drop(self, row: WorkerRow) -> None:
-        """Its price is known until its jobs have paid: see `remove_worker`."""
+        """Remove a worker. Its price stays until its jobs have been charged: see
+        `remove_worker`."""
         del self[row.id]
         self.force.remove(row)
         self.labels.remove(row)
@@ -202,7 +209,7 @@ class Workers(dict[int, WorkerRow]):
 
     def load(self, rows: Iterable[WorkerEntry]) -> None:
         for w in rows:
-            running = dict.fromkeys(w.running, 0)  # their jobs may follow: see the loader
+            running = dict.fromkeys(w.running, 0)  # the loader fills in the attempt numbers
             self.add(WorkerRow(w.id, w.spec, w.registered_ms, running, w.draining))
 
     def set_back(self, shift: Shift) -> None:
@@ -233,7 +240,7 @@ def update_worker(state: State, command: UpdateWorker, effects: Effects) -> Resu
     worker = state.tables.workers.get(command.worker_id)
     if worker is None:
         return Rejected.UNKNOWN_WORKER
-    # It goes on draining, if it was: nobody took that order back.
+    # A draining worker keeps draining after it reconnects.
     state.tables.workers.change(worker, command.spec, worker.draining)
     effects.workers_changed.append(worker.id)
     return Registered(worker.id)
@@ -263,8 +270,8 @@ class WorkerView(Struct, gc=False):
 def workers(
     state: State, after_id: int, limit: int, queues: SomeQueues | None = None
 ) -> list[WorkerView]:
-    """Workers with ids above `after_id`, in the order in which they came. With `queues`, those that
-    serve no others."""
+    """Return workers with ids above `after_id`, in order of registration. With `queues`, return
+    only workers that serve no other queues."""
     rows = (
         row
         for row in state.tables.workers.values()
@@ -274,7 +281,8 @@ def workers(
 
 
 def offering(state: State, limit: int) -> Iterator[WorkerRow]:
-    """The first `limit` workers, only to be read: a view would copy what each of them runs."""
+    """Return the first `limit` worker rows, read-only. Views would copy their lists of running
+    jobs."""
     return islice(state.tables.workers.values(), limit)
 
 
@@ -292,7 +300,7 @@ def worker_count(state: State) -> int:
 
 
 def active_workers(state: State) -> int:
-    """The workers that do not drain."""
+    """Return the number of workers that are not draining."""
     return state.tables.workers.force.active
 
 
@@ -301,7 +309,7 @@ def slots(state: State) -> int:
     return state.tables.workers.force.slots
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = state.tables.workers.get(command.worker_id)
     shown = None if row is None else {"name": row.spec.name, "draining": row.draining}
     return f"worker w{command.worker_id}", shown
@@ -321,7 +329,7 @@ NOUN = Noun(
     audited={DrainWorker: "drain", RemoveWorker: "remove"},
     reducers=("jobs.ending.worker_gone",),
     forget=_forget,
-    look=_look,
+    look=_audit_view,
     refusals={
         Rejected.UNKNOWN_WORKER: ("unknown_worker", "no worker has this id"),
     },

@@ -211,8 +211,9 @@ async def test_a_release_that_meets_a_level_it_does_not_know_stops_before_it_app
     rig.raft.on_effects(lambda effect, index: effects.append(effect))
     assert rig.raft.apply(entry, 1) is None
     assert said == [
-        f"the data is at feature level {HIGHEST_LEVEL}, this release knows levels up to 2: use a "
-        f"release that knows level {HIGHEST_LEVEL}; a cluster never goes back to a lower one"
+        f"the data is at feature level {HIGHEST_LEVEL}, but this release knows levels up to 2. "
+        f"Use a release that knows level {HIGHEST_LEVEL}, because a cluster never goes back to a "
+        "lower level"
     ]
     assert told == [HIGHEST_LEVEL]
     digest = rig.raft.state.digest

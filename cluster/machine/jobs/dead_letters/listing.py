@@ -1,8 +1,7 @@
-"""Which dead letters match a filter, newest first.
+"""Lists the dead letters that match a filter, newest first.
 
-There may be a million, and one tenant's hundred lie among them. Those of its queues are known by
-queue; only where they are a good part of all is the whole table looked through. Many failures have
-one kind, so a kind is judged once.
+There may be a million, of which a tenant owns a hundred. A filter on queues uses the index by
+queue, unless it covers a large part of the table. The filter is evaluated once per spec.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ if TYPE_CHECKING:
     from cluster.machine.views import JobFilter
 
 PORTION = 500
-FEW = 8  # of the whole table, one in so many: then they are sorted instead of looked for
+FEW = 8  # use the queue index if it selects at most one in 8 dead letters
 KINDS_KEPT = 1_000
 
 
 class Failure(Struct, frozen=True, gc=False):
-    """What is needed to group a dead letter: there may be a million."""
+    """The few fields of a dead letter that are needed to group failures."""
 
     id: int
     spec: JobSpec
@@ -36,19 +35,19 @@ class Failure(Struct, frozen=True, gc=False):
 
 
 def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[list[Failure]]:
-    """Dead letters of these queues, names and tags with ids below `before_id` (0: from the newest),
-    newest first: what a portion of the table has of them, perhaps nothing. Others may run in
-    between."""
-    judged: dict[int, tuple[SpecRow, bool]] = {}  # with the kind, so that its address stays its own
+    """Yield the matching dead letters with ids below `before_id` (0: no bound), newest first, in
+    chunks that may be empty. The caller may yield to the event loop between chunks."""
+    # keeps the spec row alive, so its id() is not reused
+    matches: dict[int, tuple[SpecRow, bool]] = {}
     for ids in _portions(state, wanted, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for letter in filter(None, map(dead.get, ids)):
             kind = letter.job.kind
-            known = judged.get(id(kind))
+            known = matches.get(id(kind))
             if known is None:
-                if len(judged) >= KINDS_KEPT:
-                    judged.clear()
-                known = judged[id(kind)] = kind, wanted.wants(kind.spec)
+                if len(matches) >= KINDS_KEPT:
+                    matches.clear()
+                known = matches[id(kind)] = kind, wanted.wants(kind.spec)
             if known[1]:
                 found.append(
                     Failure(
@@ -60,7 +59,7 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
 
 
 def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[int]]:
-    """Ids, the greatest first, with all that may match among them."""
+    """Yield chunks of candidate ids in descending order. They include every match."""
     dead = state.tables.dead
     if wanted.notes is not None:
         yield from state.tables.job_notes.fitting(wanted.notes, before_id or state.next_job_id)
@@ -78,7 +77,8 @@ def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[
 
 
 def _next(state: State, before_id: int) -> list[int]:
-    """Of the table as it is now: others may have run, or a snapshot may have taken its place."""
+    """Return the next chunk of ids from the current table, which may have changed or been
+    replaced."""
     newest = state.tables.dead.irange(
         maximum=before_id or None, inclusive=(True, False), reverse=True
     )

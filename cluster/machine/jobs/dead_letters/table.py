@@ -1,7 +1,6 @@
-"""Dead letters: failed jobs that wait for a person.
+"""The table of dead letters (jobs that failed for good), and the commands to retry and purge them.
 
-One module for all that the cluster keeps of them: row, commands and table. They are shown as the
-jobs that they are (`views.dead_jobs`).
+`views.dead_jobs` presents them as ordinary failed jobs.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ REPLAY_LATER = lifecycle.transitions("replay_later")
 
 
 class DeadJob(Struct, gc=False):
-    """A dead letter: the job's last row and why it died."""
+    """A dead letter: the job's final row and its last error."""
 
     job: Job
     finished_ms: int
@@ -63,8 +62,8 @@ class DeadJob(Struct, gc=False):
 
 
 class DeadColumns(Struct, array_like=True, gc=False):
-    """Some dead letters in a snapshot. They bring their specs along, as the table of specs keeps
-    only those of live jobs."""
+    """A group of dead letters in a snapshot. It includes their specs, because the table of specs
+    covers only live jobs."""
 
     specs: list[JobSpec]
     jobs: JobColumns
@@ -75,9 +74,9 @@ class DeadColumns(Struct, array_like=True, gc=False):
 
 
 class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """Bring dead jobs back with a fresh allowance of retries. `run_at_ms` 0 means now. `keeps`: so
-    many of the first records of functions; else a new payload forgets all of them. `release`: that
-    their workers must have; "": any, None: as before."""
+    """Replay dead letters with a fresh allowance of retries. `run_at_ms` 0 means now. `keeps` is
+    how many of a durable function's first step records to keep; without it a new payload discards
+    all of them. `release` is the release that the worker must have ("": any, None: unchanged)."""
 
     job_ids: list[int]
     run_at_ms: Ms = 0
@@ -88,8 +87,8 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 
 class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
-    """A retry that says what becomes of failed steps that other steps have followed. For the values
-    see `durable/repeating.py`."""
+    """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
+    values see `durable/repeating.py`."""
 
     failed_steps: Count = REFUSE
 
@@ -104,15 +103,15 @@ class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
 
 
 class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
-    """The table, by job id."""
+    """The table of dead letters, sorted by job id."""
 
     section = "dead"
     record = DeadColumns
 
     def __init__(self) -> None:
         super().__init__()
-        self.by_queue: dict[str, dict[int, None]] = {}  # their ids, first death first
-        self._by_key: dict[str, set[int]] = {}  # those that have a unique key
+        self.by_queue: dict[str, dict[int, None]] = {}  # job ids in order of failure
+        self._by_key: dict[str, set[int]] = {}  # job ids by unique key
         self.changes = 0  # counted by this replica alone, to invalidate its caches
 
     def add(self, letter: DeadJob) -> None:
@@ -127,11 +126,11 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             self._by_key.setdefault(job.extra.unique_key, set()).add(job.id)
 
     def last_of_key(self, key: str, before: int) -> int:
-        """Of those with smaller ids than `before`; 0: there is none."""
+        """Return the newest dead letter with this unique key and an id below `before`, or 0."""
         return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
 
     def drop(self, job_id: int) -> DeadJob | None:
-        """None when there is no such dead letter."""
+        """Remove and return a dead letter, or return None if there is none with this id."""
         letter: DeadJob | None = self.pop(job_id, None)
         if letter is not None:
             self.changes += 1
@@ -155,7 +154,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         self.update(zip(columns.jobs.ids, letters_in(columns), strict=True))
 
     def loaded(self) -> None:
-        """Ids tell the order of submission, queues want that of death."""
+        """Rebuild the indexes after loading a snapshot, in order of failure instead of by id."""
         for letter in sorted(self.values(), key=lambda letter: letter.finished_ms):
             self._queue(letter)
 
@@ -183,7 +182,8 @@ def letter_weight(letters: Sequence[DeadJob]) -> int:
 
 
 def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
-    """The rows of a snapshot. Their queues are their own: a dead letter counts in none."""
+    """Decode dead letters from a snapshot. They get private queue rows, because they count in no
+    queue."""
     queues: dict[str, QueueRow] = {}
     kinds = [
         SpecRow(spec, queues.setdefault(spec.queue, QueueRow(spec.queue)), (spec.queue, spec.name))
@@ -200,9 +200,9 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
 
 
 def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
-    """The same, to be written."""
+    """Encode dead letters as columns for a snapshot."""
     jobs = [letter.job for letter in letters]
-    kinds = {id(job.kind): job.kind.spec for job in jobs}  # a spec's hash takes long
+    kinds = {id(job.kind): job.kind.spec for job in jobs}  # hashing a spec is slow
     specs = {spec: n for n, spec in enumerate(dict.fromkeys(kinds.values()))}
     places = {kind: specs[spec] for kind, spec in kinds.items()}
     return DeadColumns(
@@ -218,14 +218,15 @@ def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
 def for_many(
     some: DeadColumns, times: list[int], ids: list[int], payloads: list[bytes]
 ) -> DeadColumns:
-    """The columns of these jobs, of which so many are like each of `some`."""
+    """Expand columns to many jobs: entry i of `some` is repeated `times[i]` times."""
     jobs = columns_for_many(some.jobs, times, ids, payloads)
     ends = (some.finished_ms, some.error_types, some.error_messages, some.logs)
     return DeadColumns(some.specs, jobs, *(repeated(column, times) for column in ends))
 
 
 def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
-    """Another row: the history may still read the one with which the job ended."""
+    """Return a copy with corrected timestamps. The history may still be reading the original
+    row."""
     job = new_row(letter.job)
     job.created_ms, job.started_ms = shift.past(job.created_ms), shift.past(job.started_ms)
     job.run_at_ms = shift.past(job.run_at_ms)
@@ -266,7 +267,7 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
 
 
 def must_stay(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
-    """Why a dead letter cannot live again."""
+    """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and watchers.must_stay_dead(state, job_id):
         return Rejected.UNDONE
@@ -293,8 +294,8 @@ def revive(
     spec: JobSpec | None = None,
     unique_key: str = "",
 ) -> None:
-    """A dead letter becomes a live job again, perhaps of another definition. Its attempts go on
-    counting, its failures start anew."""
+    """Turn a dead letter into a live job, optionally with another spec. Its attempt number keeps
+    counting, and its failure count is reset."""
     job, tables = new_row(dead.job), state.tables
     tables.dead.drop(job.id)
     state.totals.revived += 1
@@ -313,8 +314,8 @@ def revive(
     job.worker_id = 0
     job.started_ms = 0
     if job.extra is not None:
-        expires_at_ms = _expires_anew(state, job, max(command.run_at_ms, state.now_ms))
-        job.extra = _extra_anew(job.extra)
+        expires_at_ms = _new_expiry(state, job, max(command.run_at_ms, state.now_ms))
+        job.extra = _extra_without_limits(job.extra)
         job.extra.unique_key = unique_key or job.extra.unique_key
         if expires_at_ms:
             job.extra.expires_at_ms = expires_at_ms
@@ -344,8 +345,8 @@ def revive(
 
 
 def go_on(state: State, job_id: int, effects: Effects) -> bool:
-    """Bring a dead letter back whose function has steps behind it, which another job would do once
-    more. False: there is no such one."""
+    """Retry a dead letter that has a step journal, because a new job would repeat those steps.
+    Returns False if there is no such dead letter or its unique key is taken."""
     dead = state.tables.dead.get(job_id)
     if dead is None or job_id not in state.tables.functions.by_job:
         return False
@@ -356,18 +357,18 @@ def go_on(state: State, job_id: int, effects: Effects) -> bool:
     return True
 
 
-def _expires_anew(state: State, job: Job, run_at_ms: int) -> int:
-    """Until when it may be started: a moment that somebody named and that is still ahead stays, and
-    who was to wait for so long at most may wait as long again. 0: it may wait for ever."""
+def _new_expiry(state: State, job: Job, run_at_ms: int) -> int:
+    """Return the expiry time of a replayed job, or 0 for none. An expiry that has passed is
+    dropped. An absolute one that is still ahead stays, and a relative one starts again."""
     expires_at_ms = job.extra.expires_at_ms if job.extra is not None else 0
     if not state.has_holds or expires_at_ms <= run_at_ms:
         return 0
     return expires_at_ms if is_named(expires_at_ms) else run_at_ms + expires_at_ms - job.run_at_ms
 
 
-def _extra_anew(extra: JobExtra) -> JobExtra:
-    """The job's extra without the bounds of its first life, which have passed: a person decided
-    that it runs all the same."""
+def _extra_without_limits(extra: JobExtra) -> JobExtra:
+    """Return a copy of the job's extra fields without time limits, which a manual retry
+    overrides."""
     return replace(
         extra,
         expires_at_ms=0,
@@ -381,7 +382,7 @@ def _extra_anew(extra: JobExtra) -> JobExtra:
 
 
 def forget_dead(state: State, job_id: int) -> DeadJob | None:
-    """A dead letter that will not live again, with all that was kept for the case; None if there is
+    """Delete a dead letter with all its side data and return it, or return None if there is
     none."""
     tables = state.tables
     gone = tables.dead.drop(job_id)

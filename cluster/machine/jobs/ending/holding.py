@@ -1,9 +1,9 @@
-"""What a job holds, it holds until its attempt has really ended, also when the job is cancelled.
+"""Cancels running jobs while keeping their resources reserved until the attempt has really stopped.
 
-Who cancels it is answered at once. Its locks, its places under limits, the resources of its worker
-and its turn among the runs of its schedule stay booked until the worker says that the attempt has
-ended, in whatever words, or is gone. A leader gives up workers that say nothing: see `Detector`.
-One that only seems lost may go on beside the next attempt, whose fence refuses what it reports.
+The cancellation is acknowledged at once. The job's locks, concurrency slots and worker resources
+stay taken, and it still counts as a run of its schedule, until the worker reports any outcome or is
+removed. The leader's `Detector` removes silent workers. A worker that only seems lost may continue
+alongside the next attempt, but fencing rejects its reports.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cluster.machine.workflows.table import WORKFLOWS
 
 
 def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> None:
-    """The job is over for everybody but its worker."""
+    """Mark a running job as cancelled, and move it to `stopping` until its worker confirms."""
     tables = state.tables
     finished = with_needs(tables, Finished(job, state.now_ms, None, "cancelled", reason))
     if tables.workers.rates or tables.spending:
@@ -51,7 +51,8 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
 
 
 def _workflow_of(tables: Tables, job_id: int) -> int:
-    """The cancelled workflow that the job belongs to, which hears of the end at once."""
+    """Return the id of the job's workflow if that is cancelled, or 0. It is notified
+    immediately."""
     for watcher in tables.watched.of(job_id) if tables.watched else ():
         if watcher.kind == WORKFLOWS:
             flow = tables.workflows.by_id[watcher.id]
@@ -60,7 +61,7 @@ def _workflow_of(tables: Tables, job_id: int) -> int:
 
 
 def end_run(state: State, job_id: int) -> None:
-    """The next run of its schedule does not wait for this one."""
+    """Let the schedule's next run start without waiting for this stopping job."""
     row = state.tables.stopping.by_job[job_id]
     if row.schedule_id:
         row.schedule_id = ""
@@ -68,23 +69,23 @@ def end_run(state: State, job_id: int) -> None:
 
 
 def has_stopped(state: State, job_id: int, attempt: int, worker_id: int) -> None:
-    """A worker says that an attempt has ended of which nothing is known, or whose job is cancelled.
-    `worker_id` 0: whichever worker had it."""
+    """Release a cancelled job's resources if this report is for its stopping attempt. `worker_id` 0
+    accepts any worker."""
     row = state.tables.stopping.by_job.get(job_id)
     if row is None:
         return
     job = row.letter.job
     if job.attempt == attempt and worker_id in (0, job.worker_id):
-        _let_go(state, row)
+        _release_resources(state, row)
 
 
 def let_go_all(state: State, worker_id: int) -> None:
-    """The worker is gone, and with it all that it was stopping."""
+    """Release the resources of all attempts that a removed worker was stopping."""
     for job_id in sorted(state.tables.stopping.at_worker(worker_id)):
-        _let_go(state, state.tables.stopping.by_job[job_id])
+        _release_resources(state, state.tables.stopping.by_job[job_id])
 
 
-def _let_go(state: State, row: Stopping) -> None:
+def _release_resources(state: State, row: Stopping) -> None:
     tables, job = state.tables, row.letter.job
     end_run(state, job.id)
     tables.stopping.drop(row)

@@ -1,7 +1,7 @@
-"""Jobs that wait in blocks are cancelled there, and none gets a row: a purge takes from others
-a third of what rows would.
+"""Cancels jobs inside their blocks without creating rows, which takes a third of the time.
 
-The state is the same afterwards as if each had been by itself, down to the bytes of the undo log.
+The resulting state is the same as if each job were cancelled alone, down to the bytes of the undo
+log.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ CANCEL = lifecycle.transitions("cancel")
 
 
 class Run(NamedTuple):
-    """Neighbours in a block."""
+    """Consecutive jobs of one block."""
 
     block: Block
     ids: range
 
 
 def runs_of(state: State, job_ids: list[int]) -> list[Run]:
-    """Where these jobs are, by growing ids. Empty if any of them needs a closer look."""
+    """Locate these jobs in blocks, by ascending id. Returns [] if any needs individual handling."""
     tables, found, at = state.tables, list[Run](), 0
     ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
     while at < len(ids):
@@ -57,10 +57,10 @@ def runs_of(state: State, job_ids: list[int]) -> list[Run]:
 
 
 def cancel_in_blocks(state: State, job_ids: list[int], reason: str, effects: Effects) -> bool:
-    """As `cancel_one` for each, after the undo log has got them. False, with nothing changed, if
-    any needs a closer look."""
+    """Record the jobs in the undo log and cancel them as `cancel_one` would. Returns False, with
+    nothing changed, if any job needs individual handling."""
     tables, runs = state.tables, runs_of(state, job_ids)
-    if not runs or (tables.undo_log.writes_to and not _write_down(state, job_ids, runs)):
+    if not runs or (tables.undo_log.writes_to and not _record_for_undo(state, job_ids, runs)):
         return False
     for block, ids in runs:
         some = block.leave_together(ids)
@@ -79,8 +79,9 @@ def cancel_in_blocks(state: State, job_ids: list[int], reason: str, effects: Eff
     return True
 
 
-def _write_down(state: State, job_ids: list[int], runs: list[Run]) -> bool:
-    """As `UndoLog.keep_live`; False if that makes more than one page of them."""
+def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
+    """Record the jobs for undo as `UndoLog.keep_live` does. Returns False if they need several
+    pages."""
     log = state.tables.undo_log
     payloads = [*chain.from_iterable(block.payloads_of(ids) for block, ids in runs)]
     if runs[0].ids[0] < log.writes_to < runs[-1].ids[-1] or sum(map(len, payloads)) > PAGE_BYTES:
@@ -97,7 +98,7 @@ def _write_down(state: State, job_ids: list[int], runs: list[Run]) -> bool:
 
 
 def _needs(keyed: Mapping[int, KeyRow], job_ids: list[int]) -> dict[int, Needs]:
-    """Of those that have keys; many share theirs."""
+    """Return the `Needs` of the jobs that have keys. Jobs with equal keys share one object."""
     rows = {i: keyed[i] for i in filter(keyed.__contains__, job_ids)} if keyed else {}
     shared = {row: Needs((), row.keys) for row in dict.fromkeys(rows.values())}
     return dict(zip(rows, map(shared.__getitem__, rows.values()), strict=True))

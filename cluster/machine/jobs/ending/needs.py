@@ -1,7 +1,7 @@
-"""What a job needed is told with its end, as the tables forget it then: who clones the job asks for
-the same again.
+"""Copies a job's keys, locks and notes into its `Finished` effect before the tables drop them.
 
-Where it is no more than keys, that is the row of its keys: whoever writes it down reads it there.
+The history stores them, so that a clone of the job can request the same. For a job with keys and no
+locks, the effect refers to the key row directly.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from cluster.machine.tables import Tables
 
 
 def with_needs(tables: Tables, finished: Finished) -> Finished:
-    """The finished job with its keys and notes. Call this before they are dropped."""
+    """Return `finished` with the job's keys, locks and notes. Call this before they are dropped."""
     needs, notes = needs_of(tables, finished.job.id), tables.job_notes.of(finished.job.id)
     return replace(finished, needs=needs, notes=notes) if notes or needs is not None else finished
 
 
 def take_notes(tables: Tables, finished: list[Finished], count: int) -> None:
-    """The last `count` of these are over for good: their notes go with them."""
+    """Move the notes of the last `count` finished jobs from the table into their effects."""
     start = len(finished) - count
     for at, each in enumerate(finished[start:], start):
         if notes := tables.job_notes.take(each.job.id):
@@ -39,7 +39,7 @@ def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
 
 
 def finder(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:
-    """As `with_needs`, for many jobs; None if no job needs anything."""
+    """Return a function that looks up a job's keys and locks, or None if no job has any."""
     if tables.turns.by_job:
         return partial(needs_of, tables)
     return tables.job_keys.jobs.get if tables.job_keys.jobs else None

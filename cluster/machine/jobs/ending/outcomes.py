@@ -1,4 +1,4 @@
-"""How a job ended, in the words that others are told."""
+"""Encodes a job's outcome for the jobs that follow it or depend on it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class JobEnd(Struct):
 
 
 def as_json(output: bytes | None) -> bytes:
-    """A worker's output as JSON; what is not JSON text becomes a string."""
+    """Return a worker's output as JSON. Output that is not valid JSON becomes a string."""
     if output is None:
         return b"null"
     try:
@@ -45,16 +45,18 @@ def as_json(output: bytes | None) -> bytes:
 
 
 def as_data(level: int, text: bytes) -> bytes:
-    """An output, outcome or event as it is put into another job's payload: nothing in it refers to
-    a secret. The machine cannot read encrypted data, so it escapes the first colon of each
-    envelope. That keeps the JSON value, and tells the node to quote what it decrypts."""
+    """Escape an output, outcome or event for use in another job's payload, so that nothing in it
+    is resolved as a secret. The state machine cannot read encrypted data, so it escapes the
+    first colon of each envelope. That keeps the JSON value, and tells the node to quote what it
+    decrypts."""
     if level < ISOLATION:
         return text
     return quoted(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
 
 
 def encode_outcome(outcome: JobEnd) -> bytes:
-    """A copy, as it may be kept for long: the encoder leaves up to half as much room behind it."""
+    """Encode an outcome into a tight copy. It may be kept for long, and the encoder
+    overallocates."""
     return bytes(memoryview(_encode(outcome)))
 
 
@@ -74,7 +76,7 @@ def outcome_json(finished: Finished) -> bytes:
 
 
 def status_in(outcome: bytes) -> str:
-    """Of what `outcome_json` has made; "" of anything else."""
+    """Return the status in the output of `outcome_json`, or "" for any other data."""
     try:
         return msgspec.json.decode(outcome, type=JobEnd).status
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -82,8 +84,8 @@ def status_in(outcome: bytes) -> str:
 
 
 def root_cause(finished: Finished) -> str:
-    """Why a job that waited for this one does not run. One that was skipped says what it was told
-    itself, so the first cause is named however long the chain."""
+    """Return why the dependents of this job are skipped. A skipped job passes on its own reason, so
+    the message names the root cause however long the chain is."""
     job = finished.job
     if job.state == lifecycle.SKIPPED:
         return finished.error_message

@@ -1,4 +1,4 @@
-"""Jobs whose release has had no worker for too long, as the leader has seen."""
+"""Expires jobs that have waited too long for a worker of the release that they require."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ ENDED_AT_ONCE = 500
 
 @reduces(ExpireOfRelease)
 def expire_of_release(state: State, command: ExpireOfRelease, effects: Effects) -> Steps[Result]:
-    """Who has started meanwhile, or asks for another release, goes on."""
+    """Fail the listed jobs, except those that are no longer ready or now require another
+    release."""
     codes = list[int]()
     for start in range(0, len(command.job_ids), ENDED_AT_ONCE):
         if start:

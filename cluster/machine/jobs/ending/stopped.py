@@ -1,4 +1,5 @@
-"""What begins once the attempt of a cancelled job has ended: callbacks, later steps, undo."""
+"""Starts the callbacks, workflow steps and compensations that wait for a cancelled attempt to
+stop."""
 
 from __future__ import annotations
 

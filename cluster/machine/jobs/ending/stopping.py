@@ -1,6 +1,6 @@
-"""Attempts that go on although their jobs are cancelled: what they hold is theirs until they end.
+"""The table of cancelled jobs whose attempts are still running and still hold their resources.
 
-For everybody who asks, such a job is over, and so it stands in the history. See `holding`.
+The API and the history already show such a job as cancelled. See `holding`.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 
 
 class Stopping(Struct, gc=False):
-    """`letter` has the job's last row and how it ended. `workflow_id`: the cancelled workflow that
-    knows already, 0: none. `schedule_id`: the schedule whose next run waits for the end."""
+    """A cancelled job whose attempt has not stopped yet. `letter` has its final row and the reason.
+    `workflow_id` is the cancelled workflow that was already notified (0: none). `schedule_id` is
+    the schedule whose next run waits for it."""
 
     letter: DeadJob
     workflow_id: int = 0
@@ -38,7 +39,7 @@ class Stopping(Struct, gc=False):
 
 
 class StoppingColumns(Struct, array_like=True, gc=False):
-    """Some of them in a snapshot."""
+    """A group of stopping jobs in a snapshot."""
 
     letters: DeadColumns
     workflow_ids: list[int]
@@ -46,14 +47,14 @@ class StoppingColumns(Struct, array_like=True, gc=False):
 
 
 class StoppingJobs:
-    """The table."""
+    """The table of stopping jobs, indexed by job, unique key, worker and workflow."""
 
     section = "stopping"
     record = StoppingColumns
 
     def __init__(self) -> None:
         self.by_job: dict[int, Stopping] = {}
-        self._by_key: dict[str, set[int]] = {}  # those that had a unique key
+        self._by_key: dict[str, set[int]] = {}  # job ids by unique key
         self._by_worker: dict[int, dict[int, None]] = {}
         self._by_workflow: Counter[int] = Counter()
 
@@ -86,7 +87,7 @@ class StoppingJobs:
                 del self._by_workflow[row.workflow_id]
 
     def last_of_key(self, key: str, before: int) -> int:
-        """Of those with smaller ids than `before`; 0: there is none."""
+        """Return the newest stopping job with this unique key and an id below `before`, or 0."""
         return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
 
     def at_worker(self, worker_id: int) -> dict[int, int]:
@@ -95,7 +96,7 @@ class StoppingJobs:
         return {job_id: self.by_job[job_id].letter.job.attempt for job_id in ids}
 
     def are_of(self, workflow_id: int) -> bool:
-        """Whether anything of this cancelled workflow still runs."""
+        """Return whether any job of this cancelled workflow is still stopping."""
         return workflow_id in self._by_workflow
 
     def records(self) -> Iterator[StoppingColumns]:
@@ -111,11 +112,14 @@ class StoppingJobs:
             self.add(row)
 
     def count(self, tables: Tables) -> None:
-        """After a snapshot: they count among what runs. Raises ValueError if a worker is gone."""
+        """Count these jobs as running after loading a snapshot. Raises ValueError if one is live or
+        has no worker."""
         for job_id, row in self.by_job.items():
             job = row.letter.job
             if job.worker_id not in tables.workers or job_id in tables.jobs:
-                raise ValueError(f"snapshot: job {job_id} stops nowhere, or is live")
+                raise ValueError(
+                    f"snapshot: the stopping job {job_id} has no worker, or is also live"
+                )
             job.kind = tables.intern(job.kind.spec)
             job.kind.jobs += 1
             tables.count(job, lifecycle.RUNNING, +1)

@@ -1,5 +1,4 @@
-"""Thousands of jobs complete or are cancelled at a time, and mostly they are alike: then what they
-share is booked once, and each costs a few steps."""
+"""Bulk fast paths that complete or cancel many similar jobs, updating shared counters only once."""
 
 from __future__ import annotations
 
@@ -18,14 +17,15 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, SpecRow, Tables
     from cluster.timerwheel import Timer
 
-ALIKE_MIN = 8  # for fewer jobs, looking for what they share takes as long as a step for each
+ALIKE_MIN = 8  # for fewer jobs, the bulk path is no faster
 CANCEL = lifecycle.transitions("cancel")
 
 
 def cancel_alike(
     state: State, jobs: Sequence[Job | None], reason: str, effects: Effects
 ) -> Sequence[Job]:
-    """As `cancel_one` for each of them. Empty, with nothing changed, if any needs a closer look."""
+    """Cancel pending jobs in bulk, as `cancel_one` would, and return their rows. Returns nothing,
+    with nothing changed, if any job needs individual handling."""
     tables, now_ms = state.tables, state.now_ms
     rows = [
         job
@@ -61,16 +61,16 @@ def cancel_alike(
 
 
 def may_stay_together(tables: Tables, job_ids: Collection[int]) -> bool:
-    """Whether nothing looks at each of these jobs when they complete."""
+    """Return whether these jobs can complete as a slice: no breaker or side table needs each of
+    them."""
     return not (len(tables.breakers) or have_more(tables, job_ids))
 
 
 def complete_slices(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
 ) -> list[tuple[SpecRow, Timer | None, int]] | None:
-    """Jobs that began together and to which nothing has happened since complete without having had
-    rows. Returns what so many that follow each other share; None, with nothing changed, if any
-    needs a closer look."""
+    """Complete jobs that are still in slices without creating rows. Returns (spec, timer, count)
+    for each slice, or None, with nothing changed, if any job needs individual handling."""
     tables, ids = state.tables, command.job_ids
     apart = tables.jobs.apart
     found = apart.slices_of(ids)

@@ -1,6 +1,6 @@
-"""Attempts that ended without success: failed, put off, or handed back.
+"""The reducers for attempts that end without success: failed, deferred or released by the worker.
 
-An answer that names another attempt than the running one is refused.
+A report for any attempt other than the running one is refused.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from cluster.machine.tables import Job
 from cluster.machine.time.wheel import EXPIRE
 
 ATTEMPTS_KEPT_MAX = 50
-LOG_CHARACTERS_KEPT_MAX = 65_536  # a job, all its attempts
-ENDED_AT_ONCE = 500  # others may run before the next ones
-LOSSES_MAX = 20  # that are no failures of a job; it may be what takes workers down
+LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
+ENDED_AT_ONCE = 500  # attempts between yields
+LOSSES_MAX = 20  # lost attempts that are excused, because the job itself may be crashing workers
 DEADLINE_TEXT = "total_timeout_seconds passed"
 CLEANED_UP_TEXT = (
     f"{DEADLINE_TEXT}, and the clean-up steps of the function have run. A retry would only repeat "
@@ -57,7 +57,8 @@ def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Steps[Result
 
 @reduces(FailByOutage)
 def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Steps[Result]:
-    """While a breaker holds such jobs back, the attempt counts as no failure of its job."""
+    """Record outage failures. If a circuit breaker is open, the job is deferred and uses no
+    retry."""
     refused: list[int] = []
     for count, failure in enumerate(command.failures, 1):
         if count % ENDED_AT_ONCE == 0:
@@ -70,14 +71,14 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
             continue
         error = failure.error_type, failure.error_message, failure.log
         record_attempt(state, job, "postponed", *error)
-        _end_unfailed(state, job, breakers.put_off_ms(state, job), effects)
+        _end_without_failure(state, job, breakers.put_off_ms(state, job), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 def _held(
     state: State, job_id: int, attempt: int, worker_id: int, refused: list[int]
 ) -> Job | None:
-    """The job, if this attempt of it runs there. Otherwise it is among the refused ones."""
+    """Return the job if this attempt is running on this worker. Otherwise add it to `refused`."""
     job = state.tables.jobs.row(job_id)
     if (
         job is not None
@@ -92,8 +93,9 @@ def _held(
 
 
 def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -> None:
-    """A failed attempt: retried at the decided time, or dead, also when that time would come
-    after the job's deadline. One that was asked to stop has stopped: it is cancelled."""
+    """Handle a failed attempt. The job is retried at the time that the leader chose. It becomes a
+    dead letter if there is no such time or its deadline comes first. A job that was asked to stop
+    is cancelled."""
     goes_on = failure.outcome == "lost" and (
         came_further(state, job) or (not failure.error_type and state.level >= CORRECTIONS)
     )
@@ -101,7 +103,7 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
     if goes_on:
-        _end_unfailed(state, job, state.now_ms, effects)
+        _end_without_failure(state, job, state.now_ms, effects)
         return
     state.leave_worker(job)
     if extra.stop_by_ms:
@@ -110,12 +112,12 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
         _end_cleaned_up(state, job, reason, failure.log, effects)
         return
-    # A function that has raised an error has run its `finally` blocks on the way out.
+    # A function that raised an error has already run its `finally` blocks.
     if extra.deadline_ms and failure.outcome != "failed":
         is_late = extra.deadline_ms <= max(failure.retry_at_ms, state.now_ms)
         is_deadline = is_late or failure.error_message == DEADLINE_TEXT
         if is_deadline and clean_up_after_deadline(state, job):
-            _come_back(state, job, state.now_ms, effects)
+            _requeue(state, job, state.now_ms, effects)
             return
     job.failures += 1
     retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
@@ -127,19 +129,20 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
         return
     state.totals.retries += 1
     effects.jobs_retrying += 1
-    _come_back(state, job, retry_at_ms, effects)
+    _requeue(state, job, retry_at_ms, effects)
 
 
 def cancelled_for(state: State, job: Job) -> str | None:
-    """Why the job was cancelled, if its function is running its clean-up steps."""
+    """Return the cancellation reason if the job's function is running its clean-up steps, or
+    None."""
     row = state.tables.functions.find(job.id)
     record = None if row is None else row.cancellation()
     return None if record is None else msgspec.json.decode(bytes(record.value), type=str)
 
 
 def clean_up_after_deadline(state: State, job: Job) -> bool:
-    """The total timeout of a job that no worker runs is over. If its function has clean-up steps,
-    it is cancelled and loses its deadline, and the caller lets it run. Returns whether it has."""
+    """Handle the total timeout of a job that is not running. If its function has clean-up steps,
+    cancel the function, remove the deadline and return True. The caller then lets the job run."""
     table, extra = state.tables.functions, job.extra
     row = table.find(job.id)
     if row is None or extra is None or not extra.deadline_ms or not row.has_clean_up():
@@ -155,7 +158,7 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
 
 
 def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effects) -> None:
-    """The job ends as it would have without clean-up steps."""
+    """End a job after its clean-up steps, with the outcome that it would have had without them."""
     record = state.tables.functions.by_job[job.id].cancellation()
     if record is None or not record.heard:
         _end_as_asked(state, job, reason or "cancelled", log, effects)
@@ -165,21 +168,21 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
 
 
 def came_further(state: State, job: Job) -> bool:
-    """Whether the attempt has left a checkpoint that none before it had reached. The loss of its
-    worker is then no failure of the job: work that takes hours loses more than a few."""
+    """Return whether the attempt saved a new step or checkpoint. A lost worker then does not count
+    as a failure, because a job that runs for hours may lose many workers."""
     if state.tables.functions.was_moved_by(job.id, job.attempt):
-        return True  # it ends by itself, as a function has so many steps at most
+        return True  # this terminates, because the number of steps is limited
     return state.tables.checkpoints.was_moved_by(job.id, job.attempt) and may_be_lost_again(job)
 
 
 def may_be_lost_again(job: Job) -> bool:
-    """Whether one more loss may be no failure of the job."""
+    """Return whether the job has had fewer than LOSSES_MAX lost attempts."""
     attempts = job.extra.attempts if job.extra is not None else None
     return sum(attempt.outcome == "lost" for attempt in attempts or ()) < LOSSES_MAX
 
 
-def _come_back(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
-    """Let the job run again, at once or later."""
+def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
+    """Requeue the job, either as ready or to be retried at `run_at_ms`."""
     job = _wait_again(state, job, run_at_ms)
     if run_at_ms <= state.now_ms:
         state.make_ready(job, RELEASE[job.state], effects)
@@ -191,16 +194,16 @@ def _come_back(state: State, job: Job, run_at_ms: int, effects: Effects) -> None
 
 
 def step_aside(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
-    """The attempt is over as nothing is to be done before that time. A deadline until then has a
-    timer."""
+    """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
+    earlier deadline is handled by its own timer."""
     state.tables.job_keys.freed.append(Subject("queue", job.kind.spec.queue))
     if state.tables.workers.rates:
         pay(state, job)
-    _end_unfailed(state, job, run_at_ms, effects, latest_ms=state.now_ms)
+    _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
 
 
 def due_now(state: State, job: Job, effects: Effects) -> None:
-    """A job that has stepped aside runs again earlier than it said."""
+    """Make a suspended or retrying job ready before its due time."""
     state.timers.release(job)
     extra = job.extra
     if extra is not None and extra.expire_timer is not None:
@@ -218,16 +221,16 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
         job = _held(state, each.job_id, each.attempt, command.worker_id, refused)
         if job is not None:
             record_attempt(state, job, "postponed", "", each.reason, each.log)
-            _end_unfailed(state, job, max(each.run_at_ms, state.now_ms), effects)
+            _end_without_failure(state, job, max(each.run_at_ms, state.now_ms), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 def _wait_again(state: State, job: Job, run_at_ms: int) -> Job:
-    """A job that comes back waits as it did at first: it may expire so long after it is due. Its
-    timeout is what lay between the two moments; it has none if it came back before REPAIRS."""
+    """Return a new row for a requeued job and restart its queue timeout, which is the distance
+    between its old due time and expiry. Below level REPAIRS a requeued job does not expire."""
     job, extra = state.take_back(job), job.extra
     if job.id in state.tables.functions.by_job and state.level >= RELAYS:
-        ask_release(state.tables.job_keys, job.id, "")  # it goes on where it was, after any deploy
+        ask_release(state.tables.job_keys, job.id, "")  # any release may resume it
     timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
     job.run_at_ms = run_at_ms
     if extra is not None and timeout_ms > 0 and state.level >= REPAIRS:
@@ -245,7 +248,7 @@ def _was_asked_to_stop(job: Job) -> bool:
 
 
 def _end_as_asked(state: State, job: Job, message: str, log: str, effects: Effects) -> None:
-    """The worker says that the run stopped, in whatever words."""
+    """Cancel a job that was asked to stop, whatever outcome its worker reported."""
     state.totals.cancelled += 1
     is_run = job.extra is not None and bool(job.extra.schedule_id)
     is_call = not is_run and bool(state.tables.callers.callers_of(job.id))
@@ -258,7 +261,7 @@ def _end_as_asked(state: State, job: Job, message: str, log: str, effects: Effec
 def record_attempt(
     state: State, job: Job, outcome: str, error_type: str, error_message: str, log: str
 ) -> JobExtra:
-    """Keep what happened for the timeline; the first attempts make room beyond the bound."""
+    """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
     if state.tables.workers.rates:
         is_wasted = outcome in WASTED or bool(error_type)
         pay(state, job, is_wasted=is_wasted, is_told=outcome != "lost")
@@ -272,14 +275,15 @@ def record_attempt(
         )
     )  # fmt: skip
     if len(extra.attempts) > ATTEMPTS_KEPT_MAX:
-        del extra.attempts[1]  # the first tells how it began
+        del extra.attempts[1]  # the first attempt is always kept
     if log:
         _bound_logs(extra.attempts)
     return extra
 
 
 def _bound_logs(attempts: list[Attempt]) -> None:
-    """Logs lie in every node's memory: the newest stay, up to the bound, older ones are emptied."""
+    """Clear the logs of older attempts beyond the size limit, because every node keeps them in
+    memory."""
     room = LOG_CHARACTERS_KEPT_MAX
     for position in range(len(attempts) - 1, -1, -1):
         attempt = attempts[position]
@@ -303,16 +307,16 @@ def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Steps[
 
 
 def hand_back(state: State, job: Job, effects: Effects) -> None:
-    """The attempt ends without counting as a failure."""
+    """Release a running job back to its queue without counting a failure."""
     record_attempt(state, job, "released", "", "", "")
-    _end_unfailed(state, job, state.now_ms, effects)
+    _end_without_failure(state, job, state.now_ms, effects)
 
 
-def _end_unfailed(
+def _end_without_failure(
     state: State, job: Job, run_at_ms: int, effects: Effects, *, latest_ms: int = 0
 ) -> None:
-    """The job runs again, unless somebody or its deadline is against that, which is looked at as of
-    `latest_ms`, or else of the time when it would run."""
+    """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
+    its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
     state.leave_worker(job)
     if _was_asked_to_stop(job):
         _end_as_asked(state, job, "", "", effects)
@@ -322,4 +326,4 @@ def _end_unfailed(
             state.bury(job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects)
             return
         run_at_ms = state.now_ms
-    _come_back(state, job, run_at_ms, effects)
+    _requeue(state, job, run_at_ms, effects)

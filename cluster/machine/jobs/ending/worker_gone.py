@@ -1,7 +1,7 @@
-"""What becomes of the jobs of a worker that is gone.
+"""Retries, releases or fails the jobs of a removed worker, and detects jobs that crash workers.
 
-The machine decides it, and not the leader as for all other failures: the leader could miss a job
-that was assigned in the same entry.
+The leader decides all other retries. The state machine decides these, because the leader could miss
+a job that was assigned in the same entry.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from cluster.machine.tables import Job
 from cluster.machine.workers import pools
 from cluster.machine.workers.table import RemoveWorker
 
-INTERRUPTED = "interrupted"  # the type of a loss after which a function goes on
+INTERRUPTED = "interrupted"  # the error type of a lost attempt that had saved a step
 
 
 @reduces(RemoveWorker)
@@ -64,38 +64,40 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
 
 
 def was_lost_before(job: Job) -> bool:
-    """Whether the attempt before ended like this one, of those that say anything about the job."""
+    """Return whether the previous relevant attempt also lost its worker, with no other likely
+    cause."""
     return next(_losses(job, is_own=True), None) is not None
 
 
 def is_suspect(job: Job) -> bool:
-    """Whether the job has lost two workers in a row, alone or with others."""
+    """Return whether the job has lost two workers in a row, alone or together with other jobs."""
     attempts = job.extra.attempts if job.extra is not None else None
     if attempts is None or len(attempts) < 2:
-        return False  # by far the most, and a worker may leave 100,000 jobs at once
+        return False  # the common case; a worker may leave 100,000 jobs at once
     return len([*islice(_losses(job), 2)]) == 2
 
 
 def lasted_ms(job: Job) -> int:
-    """The longest that a worker went on with it, until its loss was noticed."""
+    """Return the longest of the job's recent lost attempts, measured until the loss was
+    detected."""
     return max((loss.ended_ms - loss.started_ms for loss in _losses(job)), default=0)
 
 
 def lost_workers(job: Job) -> set[int]:
-    """Those that went with it, without an attempt in between that ended in another way."""
+    """Return the workers that the job lost in its latest consecutive attempts."""
     return {loss.worker_id for loss in _losses(job)}
 
 
 def could_explain(job: Job, at_ms: int) -> bool:
-    """Whether a job that runs could take its worker down at that moment. A suspect that has run for
-    longer than ever before has done nothing."""
+    """Return whether a running job could have crashed its worker at this time. A suspect that has
+    outlasted all its lost attempts is cleared."""
     return not is_suspect(job) or at_ms - job.started_ms < lasted_ms(job)
 
 
 def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
-    """The last attempts, as far as all were lost: but for those that were handed back, and with
-    `is_own` for those that others may have ended. One after which a step was saved, or that left
-    its worker to wait and so has not ended badly, says that the job does no harm."""
+    """Yield the job's latest consecutive lost attempts, newest first. Released attempts are
+    skipped, and with `is_own` so are losses that may have another cause. An attempt that saved a
+    step or suspended its function ends the sequence, because it shows that the job is harmless."""
     number = job.attempt if job.state != lifecycle.RUNNING else job.attempt - 1
     for attempt in reversed((job.extra.attempts if job.extra is not None else None) or ()):
         is_lost = attempt.outcome == "lost" and attempt.error_type != INTERRUPTED
@@ -109,11 +111,12 @@ def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
 def loss(
     state: State, job: Job, reason: str, log: str = "", *, is_shared: bool = False
 ) -> JobFailure:
-    """How an attempt ends with its worker. A crash may be the job's own doing, so it consumes an
-    attempt; there is nothing to wait for, so the retry is at once.
+    """Return the failure for an attempt whose worker was lost. The job may have caused the crash,
+    so the loss uses up a retry. The retry has no backoff.
 
-    `is_shared`: something else may have done it as well. Then it is no failure, which an empty
-    `error_type` says, unless the job shall not run twice at all."""
+    `is_shared` means that something else may have caused the loss. It then counts as no failure,
+    marked by an empty `error_type`, unless the job has no retries at all.
+    """
     max_retries, error_type = job.kind.spec.max_retries, "worker_lost"
     final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
@@ -126,7 +129,8 @@ def loss(
         if state.level >= CORRECTIONS and max_retries and may_be_lost_again(job):
             final, error_type = False, ""
     elif state.level >= REPAIRS and was_lost_before(job):
-        final = final or state.level < HOLDS  # it begins alone from now on: see `Quarantine`
+        # from HOLDS on it runs alone instead: see `Quarantine`
+        final = final or state.level < HOLDS
         message += "; so was the one before it, so this job may be what takes workers down"
     retry_at_ms = 0 if final else max(state.now_ms, 1)
     return JobFailure(job.id, job.attempt, error_type, message, retry_at_ms, log, "lost")

@@ -1,4 +1,4 @@
-"""What a job has cost in fact, told while it runs: the rate of its key is put right by that."""
+"""Corrects a key's rate limiter when a running job reports its actual cost."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 
 def loses_places(state: State, job_id: int) -> bool:
-    """Whether a correction takes a place under a limit from the job, which happens to the only one
-    there before CORRECTIONS. Nodes that start from a snapshot count it again, and would book other
-    jobs than the rest from then on."""
+    """Return whether a cost correction would wrongly free the job's concurrency slot. Below level
+    CORRECTIONS that happens to the only job of a key value. A node that loads a snapshot would
+    count the slot again and diverge."""
     tables, row = state.tables, state.tables.job_keys.jobs.get(job_id)
     if state.level >= CORRECTIONS or row is None or row.jobs > 1:
         return False
@@ -33,7 +33,7 @@ def loses_places(state: State, job_id: int) -> bool:
 
 @reduces(CorrectCost)
 def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result:
-    """Another attempt begins with what is known now."""
+    """Store the actual cost, which later attempts also use, and adjust the rate limiter."""
     tables, job = state.tables, state.tables.jobs.row(command.job_id)
     if (
         job is None
@@ -43,16 +43,16 @@ def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result
     ):
         return Rejected.STALE_ATTEMPT
     row = tables.job_keys.jobs.get(job.id)
-    said = row.keys if row is not None else KeySet(())
-    old = next((key for key in said.keys if key.name == command.key), None)
+    key_set = row.keys if row is not None else KeySet(())
+    old = next((key for key in key_set.keys if key.name == command.key), None)
     if old is None:
         return Rejected.UNKNOWN_KEY
-    keys = tuple(replace(key, cost=command.cost) if key is old else key for key in said.keys)
+    keys = tuple(replace(key, cost=command.cost) if key is old else key for key in key_set.keys)
     if state.level >= CORRECTIONS:
-        tables.job_keys.change(job.id, replace(said, keys=keys))
-    else:  # the job may lose its places, so that another one runs beside it
+        tables.job_keys.change(job.id, replace(key_set, keys=keys))
+    else:  # the old behaviour, which may free the job's concurrency slot
         tables.job_keys.drop(job.id)
-        tables.job_keys.put(job.id, replace(said, keys=keys))
+        tables.job_keys.put(job.id, replace(key_set, keys=keys))
     subject = Subject("key", old.name, old.value)
     limit = tables.limits.of_key(subject)
     if limit is not None and limit.rate.count:

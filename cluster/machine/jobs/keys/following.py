@@ -1,11 +1,11 @@
-"""Jobs with the same unique key that begin one after the other.
+"""Submits jobs that share a unique key and run one after another.
 
-ON_CONFLICT_IN_ORDER: each of them, as they came. ON_CONFLICT_AFTER: at most one runs and one waits,
-and that one takes the payload of each further submission, so that the newest wins.
+With ON_CONFLICT_IN_ORDER all jobs run, in order of submission. With ON_CONFLICT_AFTER (debounce) at
+most one job runs and one waits, and each new submission replaces the waiting job's payload.
 
-The last one has the key. It begins when the one before it has ended, its retries included, and
-however it ends; but with ON_CONFLICT_IN_STRICT_ORDER not while that is a dead letter. Until then it
-is one of the jobs that wait for others, see `links`.
+The newest job holds the key. It starts when its predecessor has ended with any outcome, including
+all retries. With ON_CONFLICT_IN_STRICT_ORDER it also waits while the predecessor is a dead letter.
+The wait is an ordinary dependency: see `links`.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ WAKE = lifecycle.transitions("due")
 def submit_following(
     state: State, group: JobGroup, key: str, payload: bytes, effects: Effects
 ) -> int:
-    """The job that runs with this payload, or with a later one. One that is cancelled is waited for
-    until its attempt has ended."""
+    """Submit a job behind the current holder of the key, or debounce it into the waiting job.
+    Returns the job's id. A cancelled predecessor is awaited until its attempt has stopped."""
     held = state.tables.uniques.get(key)
     live = state.tables.jobs.get(held.job_id) if held is not None else None
     is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
@@ -48,7 +48,7 @@ def submit_following(
         own = state.own(live.id)
         assert own is not None
         own.payload = payload
-        _put_off(state, own, group, effects)
+        _defer(state, own, group, effects)
         return own.id
     last = live.id if live is not None else 0
     before = next_before(state, key, state.next_job_id, last, is_strict=is_strict)
@@ -58,7 +58,7 @@ def submit_following(
 def take_place(
     state: State, group: JobGroup, key: str, payload: bytes, old_id: int, effects: Effects
 ) -> int:
-    """A new job that waits for whom the old one, which it replaces, waited."""
+    """Create a job that replaces `old_id` and waits for the same predecessor."""
     row = state.tables.dependents.get(old_id)
     job_id = _create(state, group, key, payload, row.open[0], row.is_strict, effects)
     job = state.own(job_id)
@@ -68,7 +68,7 @@ def take_place(
 
 
 def _is_unstarted(state: State, job: Job) -> bool:
-    """A clone may have steps behind it before its first attempt."""
+    """Return whether the job has done no work. A clone may have steps before its first attempt."""
     is_new = job.state in (lifecycle.SCHEDULED, lifecycle.READY) and not job.attempt
     return is_new and not has_begun(state, job.id)
 
@@ -102,30 +102,30 @@ def _create(
 
 
 def _wait_ms(state: State, group: JobGroup) -> int:
-    """How long the job may wait for a worker once it is due; 0: for ever, or until a moment that
-    somebody named."""
+    """Return the job's queue timeout, or 0 if it has no expiry or an absolute one."""
     if not group.expires_at_ms or is_named(group.expires_at_ms):
         return 0
     return max(group.expires_at_ms - max(group.run_at_ms, state.now_ms), 1)
 
 
-def _put_off(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
-    """A further submission moves its time, but no further than `put_off_ms` after the first one."""
+def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
+    """Defer a debounced job to the new due time, at most `put_off_ms` after its first
+    submission."""
     due_ms = group.run_at_ms
     if due_ms == lifecycle.FOR_JOBS_MS:
-        return  # it needs locks: then the first submission says when
+        return  # a job that needs locks keeps the time of its first submission
     if group.put_off_ms:
         due_ms = min(due_ms, job.created_ms + group.put_off_ms)
     dependents = state.tables.dependents
     waits = dependents.of(job.id)
     if waits is not None and waits.count > 1:
-        return  # several that were submitted together keep the time that they share
+        return  # jobs that were submitted together keep their shared time
     wait_ms = _wait_ms(state, group) if waits is not None else 0
-    _bound_anew(state, job, 0 if wait_ms else group.expires_at_ms, group.deadline_ms)
+    _reset_time_limits(state, job, 0 if wait_ms else group.expires_at_ms, group.deadline_ms)
     if waits is not None:
         dependents.put(replace(waits, run_at_ms=due_ms, queue_timeout_ms=wait_ms))
     elif job.state == lifecycle.SCHEDULED and job.run_at_ms != lifecycle.FOR_JOBS_MS:
-        state.timers.release(job)  # and it stands in no line for a lock
+        state.timers.release(job)  # it is not in a lock wait queue
         job.run_at_ms = max(due_ms, state.now_ms)
         if due_ms > state.now_ms:
             job.timer = state.timers.add(due_ms, DUE, [job.id])
@@ -133,8 +133,8 @@ def _put_off(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
             state.make_ready(job, WAKE[job.state], effects)
 
 
-def _bound_anew(state: State, job: Job, expires_at_ms: int, deadline_ms: int) -> None:
-    """It may wait and live as long as the newest submission says: else one that is put off again
-    and again would expire before it is due."""
+def _reset_time_limits(state: State, job: Job, expires_at_ms: int, deadline_ms: int) -> None:
+    """Replace a debounced job's expiry and deadline with those of the newest submission. Otherwise
+    a job that is deferred repeatedly would expire before it is due."""
     state.timers.release_extra(extra_of(job))
     bound_waiting(state, expires_at_ms, deadline_ms, [job], [job.id])

@@ -1,4 +1,4 @@
-"""The keys that stand behind a submission in the log go to its jobs."""
+"""The reducers that attach limit keys to the jobs of the preceding submission in the same batch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.results import DONE, Result
 from cluster.machine.state import State
 
-SETS_AT_ONCE = 500  # of up to KEYS_MAX keys; others may run before the next ones
+SETS_AT_ONCE = 500  # key sets between yields, each with up to KEYS_MAX keys
 
 
 @reduces(KeyJobs)
@@ -26,7 +26,7 @@ def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
             yield
         rows += map(table.row_of, command.sets[start : start + SETS_AT_ONCE])
     given = [rows[place - 1] if place else None for place in command.places]
-    yield from _give(state, given, effects)
+    yield from _attach(state, given, effects)
     table.forget_unused(rows)
     return DONE
 
@@ -39,14 +39,14 @@ def key_columns(state: State, command: KeyColumns, effects: Effects) -> Steps[Re
             yield
         some = [column[start : start + SETS_AT_ONCE] for column in command.values]
         rows += state.tables.job_keys.rows_of(command.names, some)
-    if not (yield from _give(state, rows, effects)):
+    if not (yield from _attach(state, rows, effects)):
         state.tables.job_keys.forget_unused(rows)
     return DONE
 
 
-def _give(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Steps[bool]:
-    """To the jobs of the last submission. One that was there before, under its unique key, keeps
-    what it has. True: each row has gone to a job."""
+def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Steps[bool]:
+    """Attach key rows to the jobs of the latest submission. A job that already existed under its
+    unique key keeps its keys. Returns True only if every row was attached."""
     submitted, table = state.submitted, state.tables.job_keys
     if submitted is None or submitted.replayed:
         return False
@@ -66,17 +66,18 @@ def _give(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Step
         if row is None or not submitted.first <= job_id < end:
             continue
         if job_id in state.tables.jobs:
-            table.drop(job_id)  # one key may be submitted twice in a batch
+            table.drop(job_id)  # a unique key may be submitted twice in a batch
             table.put(job_id, row.keys)
         else:
             over[job_id] = row.keys
     if over:
-        _tell_over(over, effects)
+        _attach_to_finished(over, effects)
     return False
 
 
-def _tell_over(over: dict[int, KeySet], effects: Effects) -> None:
-    """Jobs that were skipped as they came have ended already: their ends tell what they needed."""
+def _attach_to_finished(over: dict[int, KeySet], effects: Effects) -> None:
+    """Add keys to the `Finished` effects of jobs that were skipped as soon as they were
+    submitted."""
     for at, each in enumerate(effects.jobs_finished):
         if (keys := over.get(each.job.id)) is not None:
             locks = each.needs.locks if isinstance(each.needs, Needs) else ()

@@ -1,8 +1,8 @@
-"""Who stands before whom among the jobs with the same unique key: see `following`.
+"""Finds a job's predecessor among the jobs with the same unique key: see `following`.
 
-Each waits for the one before it. That one may be cancelled or expire while it waits itself, an
-attempt may go on although its job is cancelled, and dead letters hold up who wants strict order. So
-whenever a job has ended, who stood behind it asks here for whom it waits now.
+A predecessor may be cancelled or expire while it waits, a cancelled attempt may still be running,
+and dead letters block jobs in strict order. So when a job ends, its successor looks up what it must
+wait for next.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 
 def next_before(state: State, key: str, job_id: int, before: int, *, is_strict: bool) -> int:
-    """The job after whose end `job_id` begins, if it stood behind `before`; 0: nothing holds it
-    up."""
+    """Return the job that `job_id` must now wait for, searching back from `before`, or 0 if
+    none."""
     tables = state.tables
     stopping, dead = tables.stopping, tables.dead
     while before and not (
@@ -30,7 +30,7 @@ def next_before(state: State, key: str, job_id: int, before: int, *, is_strict: 
 
 
 def live_before(state: State, key: str, job_id: int) -> int:
-    """The nearest job of this key before this one that still lives; 0: there is none."""
+    """Return the job's nearest live predecessor with this key, or 0 if there is none."""
     live, before = state.tables.jobs, state.tables.dependents.before(job_id)
     while before and before not in live:
         before = state.tables.dependents.before(before)

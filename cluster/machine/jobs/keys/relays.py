@@ -1,7 +1,9 @@
-"""Submissions of relays, which bring jobs from the databases of users (`quorate/contrib/outbox`).
+"""Deduplicates the batches that outbox relays submit from users' databases
+(`quorate/contrib/outbox`).
 
-A relay counts its batches, and begins with one when the one before is settled in its database. So
-the last number of each says all, however long it stays away: no key has to expire.
+A relay numbers its batches, and sends the next only after settling the previous one in its
+database. Storing each relay's last number is therefore enough, and no idempotency key has to
+expire.
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-COUNTED = "\x1e"  # before request keys that count up; no other begins with it
-RELAYS_MAX = 10_000  # of each tenant; then the one that was silent for longest is forgotten
+COUNTED = "\x1e"  # the prefix of numbered request keys, which no other key has
+RELAYS_MAX = 10_000  # per tenant; the least recently active relay is evicted
 
 
 class Relay(Struct, array_like=True, frozen=True, gc=False):
-    """Its last batch with the answer: the ids `first..first+count-1`, or `ids`; none of either: it
-    was refused, and its jobs came with another one."""
+    """A relay's last batch and its result: `count` ids from `first` on, or `ids`. If there are
+    none, the batch was refused and its jobs were sent in another batch."""
 
     name: Annotated[str, Meta(min_length=1, max_length=250)]
     number: Count
@@ -40,7 +42,7 @@ def counted_key(name: str, number: int) -> str:
 
 
 class Relays:
-    """Those of each tenant in the order in which they were heard of, the latest last."""
+    """The table of relays, grouped by tenant, with the most recently active last."""
 
     section = "relays"
     row = Relay
@@ -69,7 +71,8 @@ class Relays:
         self._rows.pop(tenant, None)
 
     def answer(self, key: str) -> Submitted | Rejected | None:
-        """What the batch of this key was answered; KEY_MISMATCH: it is settled for long."""
+        """Return the stored result for a repeated batch, None for a new one, or KEY_MISMATCH for an
+        older one."""
         name, _, number = key.removeprefix(COUNTED).rpartition(".")
         row = self._rows.get(_tenant_of(name), {}).get(name)
         if row is None or row.number < int(number):
@@ -83,7 +86,7 @@ class Relays:
         self.put(Relay(name, int(number), result.first, result.count, result.ids))
 
     def set_back(self, shift: Shift) -> None:
-        """Nothing here has a time."""
+        """Do nothing, because relays have no timestamps."""
 
     def check(self) -> None:
         for tenant, rows in self._rows.items():

@@ -1,4 +1,4 @@
-"""Which release of the users' code a job wants: one of the labels that it requires."""
+"""Pins a job to a release of the user's code, which is stored as a required worker label."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from cluster.machine.workers.placement import release_of, with_release
 
 
 def ask_release(table: JobKeys, job_id: int, release: str) -> None:
-    """From now on this job, which does not run, goes to workers of this release; "": of any."""
+    """Make a job that is not running require workers of this release. "" allows any release."""
     if not (release or table.placed):
         return
     wants = table.wants(job_id)

@@ -1,7 +1,7 @@
-"""Keys of jobs: whom or what a job is for, so that limits can count by it.
+"""Limit keys of jobs, such as `customer=42`, and the number of running jobs for each value.
 
-They are a column of the submission and stand beside the jobs, not in them: like jobs stay together
-in blocks, however many customers they are for, and a job without keys costs nothing.
+Keys and worker requirements are in a side table instead of in job rows. Jobs for many customers can
+therefore share a block, and a job without keys costs nothing.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
     from cluster.machine.time.shift import Shift
 
-KEYS_MAX = limits.KEYS_MAX  # of one job
-ONE_KEY = 2  # its name and its value
+KEYS_MAX = limits.KEYS_MAX  # per job
+ONE_KEY = 2  # the length of a tuple with one name and one value
 
 
 class JobKey(Struct, array_like=True, frozen=True, gc=False):
-    """`cost`: of how many starts this one counts under a rate of the key."""
+    """One limit key of a job. `cost` is how many starts the job counts as under the key's rate
+    limit."""
 
     name: Name
     value: Name
@@ -40,7 +41,7 @@ class JobKey(Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
-    """All keys of a job, by name, and what it needs of its worker."""
+    """All keys of a job, sorted by name, and its requirements of a worker."""
 
     keys: Annotated[tuple[JobKey, ...], Meta(max_length=KEYS_MAX)]
     wants: Wants | None = None
@@ -52,12 +53,12 @@ class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
         return tuple(chain.from_iterable([(key.name, key.value) for key in self.keys]))
 
 
-# Where a set is found. One that says no more than names and values stands at these, one behind the
-# other: columns of values lead there without a set being made of each job's.
+# The lookup key of a key set. A set with only names and values uses a flat tuple of them, so that
+# columns of values can be looked up without building a `KeySet` for each job.
 At = KeySet | tuple[str, ...]
 
 
-Asks = tuple[tuple[Subject, int], ...]  # what a job is counted for, and what it costs there
+Asks = tuple[tuple[Subject, int], ...]  # the subjects that count a job, each with its cost
 
 
 def asks_of(keys: Iterable[JobKey]) -> Asks:
@@ -65,20 +66,20 @@ def asks_of(keys: Iterable[JobKey]) -> Asks:
 
 
 class KeyJobs(Struct, array_like=True, frozen=True, gc=False, tag=51):
-    """What the jobs of the last submission of this batch are for: of each of them, in its order,
-    which of the `sets`, from 1 on; 0: it has no keys."""
+    """Attach keys to the jobs of this batch's latest submission. `places` has one entry per job: a
+    1-based index into `sets`, or 0 for no keys."""
 
     sets: list[KeySet]
     places: list[Count]
 
     def __post_init__(self) -> None:
         if self.places and max(self.places) > len(self.sets):
-            raise ValueError("a job has keys that are not there")
+            raise ValueError("a job refers to a key set that is not in the command")
 
 
 class KeyColumns(Struct, array_like=True, frozen=True, gc=False, tag=57):
-    """As `KeyJobs`, where all jobs have keys of the same `names` and nothing else: of each name a
-    column with the value of every job."""
+    """A compact `KeyJobs` for jobs that all have plain keys with the same `names`. `values` has one
+    column per name, with one value per job."""
 
     names: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=KEYS_MAX)]
     values: list[list[Name]]
@@ -92,19 +93,20 @@ KeyCommand = KeyJobs | KeyColumns
 
 
 class KeyedJob(Struct, array_like=True, frozen=True, gc=False):
-    """The row of a snapshot."""
+    """The keys of one job in a snapshot."""
 
     id: int
     keys: KeySet
 
 
 class KeyUsage(Struct, gc=False, eq=False):
-    """One value of a key, and how many jobs run with it: `jobs` have no other key, `sets` count
-    those sets that have.
+    """The counters of one key value. `running` jobs have it, `jobs` have it as their only key, and
+    `sets` key sets contain it.
 
-    A leader notes here how many it gave out that the log has not booked yet, what these cost beyond
-    one start each, and whether jobs wait for this: `going`, `extra` and `is_awaited` are no part of
-    the state."""
+    Three fields are local to the leader and not replicated: `going` counts uncommitted assignments,
+    `extra` is their cost beyond one start each, and `is_awaited` says whether jobs wait for this
+    value.
+    """
 
     name: str
     value: str
@@ -139,7 +141,7 @@ Places = tuple[KeyUsage, ...]
 
 
 class SetRow(Struct, gc=False, eq=False):
-    """A set of several keys, or of costs and wants, that so many jobs share."""
+    """A key set with several keys, costs or worker requirements, shared by `jobs` jobs."""
 
     at: At
     wants: Wants | None
@@ -158,12 +160,12 @@ class SetRow(Struct, gc=False, eq=False):
         return asks_of(self.keys.keys)
 
 
-# What a job has: by far the most have one key that says no more than its value.
+# A job's entry in the table. Most jobs have one plain key, and point to its `KeyUsage` directly.
 KeyRow = KeyUsage | SetRow
 
 
 class Values(dict[str, KeyUsage]):
-    """The places of one name."""
+    """The `KeyUsage` of each value of one key, created on demand."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
@@ -174,23 +176,23 @@ class Values(dict[str, KeyUsage]):
         return place
 
     def all_of(self, values: Sequence[str]) -> list[KeyRow]:
-        """The place of each."""
+        """Return the `KeyUsage` of each value, creating the missing ones."""
         new = list(filterfalse(self.__contains__, dict.fromkeys(values)))
         self.update(zip(new, map(KeyUsage, repeat(self.name), new), strict=True))
         return list(map(self.__getitem__, values))
 
 
 class JobKeys:
-    """By job, also of dead letters."""
+    """The table of keys and worker requirements, by job id. It includes dead letters."""
 
     section = "job_keys"
     row = KeyedJob
 
     def __init__(self) -> None:
         self.jobs: dict[int, KeyRow] = {}
-        self.freed: list[KeyUsage | Subject] = []  # only inside a batch: of whom an attempt ended
-        self.bookings = Bookings()  # of workers' resources
-        self.placed = 0  # how many sets want something of a worker
+        self.freed: list[KeyUsage | Subject] = []  # within a batch: what has capacity again
+        self.bookings = Bookings()  # reserved worker resources
+        self.placed = 0  # the number of key sets with worker requirements
         self._values: dict[str, Values] = {}
         self._sets: dict[At, SetRow] = {}
 
@@ -217,7 +219,7 @@ class JobKeys:
         return row.wants if row is not None else None
 
     def runs(self, subject: Subject) -> int:
-        """How many jobs with this value of a key do."""
+        """Return the number of running jobs with this key value."""
         place = self.place(subject)
         return place.running if place is not None else 0
 
@@ -240,14 +242,14 @@ class JobKeys:
         return values
 
     def row_of(self, keys: KeySet) -> KeyRow:
-        """Of jobs with these keys. Whoever gives it to none has it forgotten."""
+        """Return the shared row for these keys. If no job gets it, call `forget_unused`."""
         at = keys.at
         if not isinstance(at, KeySet) and len(at) == ONE_KEY:
             return self._values_of(at[0])[at[1]]
         return self._sets.get(at) or self._new(at)
 
     def rows_of(self, names: Sequence[str], columns: Sequence[Sequence[str]]) -> list[KeyRow]:
-        """The same for plain keys of these names, with a value of each for every job."""
+        """Return one shared row per job for plain keys, given one column of values per name."""
         if not columns[0]:
             return []
         if len(names) == 1:
@@ -275,33 +277,33 @@ class JobKeys:
         self.jobs[job_id] = row
 
     def change(self, job_id: int, keys: KeySet) -> None:
-        """Change the keys of a job that has some. If it runs it keeps its places where the old and
-        new keys are the same."""
+        """Replace a job's keys. A running job stays counted under the keys that remain the same."""
         old = self.jobs[job_id]
         self.put(job_id, keys)
         self._leave(old)
 
     def give_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
-        """As `put`, for many jobs that have no keys yet."""
+        """Attach rows to many jobs that have no keys yet."""
         self.jobs.update(zip(job_ids, rows, strict=True))
         for row in rows:
             row.jobs += 1
 
     def forget_unused(self, rows: Iterable[KeyRow]) -> None:
-        """Those that `row_of` gave and no job got, unless they are forgotten already."""
+        """Remove those of these rows that no job uses."""
         for row in [row for row in rows if not row.jobs]:
             known = self._sets.get(row.at) if isinstance(row, SetRow) else self.place(row.subject)
             if known is row:
                 self._forget(row)
 
     def drop(self, job_id: int) -> None:
-        """Forget the keys of a job that is gone."""
+        """Remove a job's keys."""
         row = self.jobs.pop(job_id, None)
         if row is not None:
             self._leave(row)
 
     def take(self, job_ids: range) -> Sequence[KeyRow | None]:
-        """As `drop` for each. Returns what they had; empty if none had keys."""
+        """Remove the keys of these jobs and return their rows, or an empty sequence if none had
+        keys."""
         if not self.jobs or self.jobs.keys().isdisjoint(job_ids):
             return ()
         rows = [*map(self.jobs.pop, job_ids, repeat(None))]
@@ -315,7 +317,7 @@ class JobKeys:
             self._forget(row)
 
     def _forget(self, row: KeyRow) -> None:
-        """No job has it any more."""
+        """Remove a row that no job uses, with any key values that become unused."""
         if isinstance(row, KeyUsage):
             if not row.sets:
                 self._lose(row)
@@ -334,14 +336,14 @@ class JobKeys:
             del self._values[place.name]
 
     def begin(self, row: KeyRow, worker_id: int) -> None:
-        """An attempt takes its places."""
+        """Count a starting attempt under its keys, and reserve its worker resources."""
         if row.wants is not None:
             self.bookings.book(worker_id, row.wants, +1)
         for place in row.places:
             place.running += 1
 
     def end(self, job_id: int, worker_id: int) -> None:
-        """Whatever ends an attempt gives its places back."""
+        """Uncount an ended attempt under its keys, and free its worker resources."""
         row = self.jobs.get(job_id)
         if row is None:
             return
@@ -352,7 +354,7 @@ class JobKeys:
         self.freed += row.places
 
     def complete(self, jobs: Iterable[Job]) -> None:
-        """Their attempts end, and nobody will ask for them any more: `end` and `drop`, unrolled."""
+        """Apply `end` and `drop` to completed jobs. Both are inlined for speed."""
         take, freed, forget = self.jobs.pop, self.freed, self._forget
         for job in jobs:
             row = take(job.id, None)
@@ -372,7 +374,7 @@ class JobKeys:
                 forget(row)
 
     def count(self, tables: Tables) -> None:
-        """After a snapshot: who runs."""
+        """Rebuild the running counts and resource reservations after loading a snapshot."""
         if self.jobs:
             for worker in tables.workers.values():
                 for job_id in worker.running:
@@ -380,7 +382,8 @@ class JobKeys:
                         self.begin(row, worker.id)
 
     def count_anew(self, tables: Tables) -> None:
-        """The same for numbers that are there and may be wrong. Resources are booked rightly."""
+        """Recompute the running counts, which may be wrong. Resource reservations are left
+        unchanged."""
         for place in self._places():
             place.running = 0
         running = chain.from_iterable(worker.running for worker in tables.workers.values())
@@ -389,7 +392,7 @@ class JobKeys:
                 place.running += 1
 
     def set_back(self, shift: Shift) -> None:
-        """Keys have no times."""
+        """Do nothing, because keys have no timestamps."""
 
     def check(self) -> None:
         rows: list[KeyRow] = [*self._sets.values(), *self._places()]

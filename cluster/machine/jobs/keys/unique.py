@@ -1,7 +1,7 @@
-"""Keys that make submission idempotent: per request and per job.
+"""Idempotency keys of requests and unique keys of jobs.
 
-A request key remembers the answer of one submission; a unique key names one live job and outlives
-it by its TTL. Both live in the replicated state, or they would break at the first failover.
+An idempotency key stores the result of one submission. A unique key identifies one live job and
+outlives it by its TTL. Both are replicated, so they survive a failover.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ REQUEST, UNIQUE = "r:", "u:"
 
 
 class KeyRecord(Struct, gc=False):
-    """The answer to a request with an idempotency key: the ids `first..first+count-1`, or `ids`."""
+    """The stored result of a request with an idempotency key: `count` ids from `first` on, or
+    `ids`."""
 
     fingerprint: int
     first: int
@@ -34,9 +35,9 @@ class KeyRecord(Struct, gc=False):
 
 
 class UniqueRecord(Struct, gc=False):
-    """The job, or workflow, that holds a unique key. `expires_ms` is 0 while it lives. Workflows
-    that are over leave how they ended, and the jobs whose outputs are their result, by step, as
-    they may be forgotten first."""
+    """The job or workflow that holds a unique key. `expires_ms` is 0 while the holder is live. A
+    finished workflow may be pruned before its key expires, so `end` keeps its outcome, and
+    `results` the job id of each result step."""
 
     job_id: int
     expires_ms: int
@@ -45,7 +46,8 @@ class UniqueRecord(Struct, gc=False):
 
 
 def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
-    """The answer that a request with this key got before, if there was one."""
+    """Return the earlier result for this idempotency key, a refusal if the request differs, or
+    None."""
     if _is_counted(state, command):
         return state.tables[Relays].answer(command.request_key)
     record = state.tables.requests.get(command.request_key)
@@ -65,7 +67,7 @@ def remember_request(state: State, command: SubmitJobs, result: Submitted) -> No
         state.tables[Relays].remember(command.request_key, result)
         return
     if not (command.request_ttl_ms or command.groups) and state.level >= ISOLATION:
-        return  # Somebody only asked whether the key is known. A retry must find it unused.
+        return  # The client only asked whether the key is known. A retry must find it unused.
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
     state.tables.requests[command.request_key] = KeyRecord(
         command.fingerprint, result.first, result.count, result.ids, expires_ms
@@ -78,8 +80,8 @@ def hold_unique(state: State, key: str, job_id: int) -> None:
 
 
 def can_hold_again(state: State, extra: JobExtra, job_id: int) -> bool:
-    """Whether a finished job may come back under its key: nobody else has it, or whoever has it
-    stands in line behind this one."""
+    """Return whether a finished job may be restored under its unique key. It may if no other job
+    holds the key, or if a live job is queued behind this one."""
     record, live = state.tables.uniques.get(extra.unique_key), state.tables.jobs
     if record is None or record.job_id == job_id:
         return True
@@ -93,8 +95,8 @@ def hold_again(state: State, key: str, job_id: int) -> None:
 
 
 def release_unique(state: State, extra: JobExtra, job_id: int) -> None:
-    """The job is finished: its key goes at once, or stays for its TTL. If it was to begin after
-    another one, which still lives, that one has the key again."""
+    """Release a finished job's unique key, immediately or after its TTL. If the job had a
+    predecessor that is still live, the key returns to the predecessor."""
     record = state.tables.uniques.get(extra.unique_key)
     if record is None or record.job_id != job_id:
         return
@@ -112,8 +114,8 @@ def expire_unique(state: State, key: str, record: UniqueRecord, expires_ms: int)
 
 
 def forget_keys(state: State, bucket_ms: int) -> list[str]:
-    """The bucket's keys expire, but for those renewed since. Returns the others among them, which
-    are of no requests and no jobs, in an order that is the same on every replica."""
+    """Delete the bucket's expired idempotency and unique keys, except renewed ones. Returns the
+    bucket's keys that belong to other tables, sorted so that all replicas agree."""
     others: set[str] = set()
     for prefixed in state.timers.take_keys(bucket_ms):
         prefix, key = prefixed[:2], prefixed[2:]

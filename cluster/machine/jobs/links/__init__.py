@@ -1,1 +1,6 @@
-"""Jobs that wait for others, or follow their end."""
+"""Links between jobs: dependencies, and callbacks that are created when a job ends.
+
+`requests` has the commands, `tables` the rows and `linking` the logic. `watchers` is the general
+mechanism, which workflows and durable functions use too. The consequences of a job's end are
+applied in the log entry that ends it, so a crash cannot lose them.
+"""

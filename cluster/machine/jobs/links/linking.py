@@ -1,7 +1,7 @@
-"""Jobs that wait for others, and jobs that follow the end of others.
+"""Submits jobs with dependencies or callbacks, and releases or creates jobs when others end.
 
-Who waits is scheduled for a moment that never comes, until the last job it waits for has completed.
-If one of these ends otherwise, the waiting job is skipped and names the first cause.
+A dependent job is scheduled for `FOR_JOBS_MS`, which never arrives, until all its dependencies have
+completed. If one ends in another way, the job is skipped with the root cause as its reason.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from cluster.machine.time.wheel import DUE, EXPIRE
 
 
 class Followed(Protocol):
-    """Whatever says what follows the end of a job."""
+    """Any object with success and failure callbacks."""
 
     @property
     def on_success(self) -> Callback | None: ...
@@ -47,10 +47,10 @@ class Followed(Protocol):
     def on_failure(self) -> Callback | None: ...
 
 
-LINKED_AT_ONCE = 200  # groups; others may run before the next ones
+LINKED_AT_ONCE = 200  # groups between yields
 WAKE = lifecycle.transitions("due")
 SKIP = lifecycle.transitions("skip")
-HEAR_AT_ONCE.add(DEPENDENTS)  # they are skipped
+HEAR_AT_ONCE.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
 
 
 @reduces(SubmitLinked)
@@ -60,7 +60,8 @@ def submit_linked(state: State, command: SubmitLinked, effects: Effects) -> Step
     if key and find_request(state, plain) is not None:
         return (yield from in_steps(submit_jobs(state, plain, effects)))
     if any(_is_unknown(state, group) for group in command.groups):
-        state.new_jobs, state.submitted = NO_JOBS, None  # what follows means this submission
+        # later commands must not use an earlier submission
+        state.new_jobs, state.submitted = NO_JOBS, None
         return Rejected.FINISHED
     waiting: list[JobGroup] = [
         replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
@@ -71,12 +72,12 @@ def submit_linked(state: State, command: SubmitLinked, effects: Effects) -> Step
     result = yield from in_steps(submit_jobs(state, replace(plain, groups=waiting), effects))
     assert isinstance(result, Submitted)
     at = hurried = 0
-    first_new = result.first  # of the next group: a job of this command may have its key
+    first_new = result.first  # the lowest id that the next group can have created
     for number, group in enumerate(command.groups):
         if number and not number % LINKED_AT_ONCE:
             yield
         ids = range(result.first + at, result.first + at + len(group.payloads))
-        if result.ids is not None:  # some have unique keys: others may hold them already
+        if result.ids is not None:  # some ids may be of existing jobs that hold the unique keys
             new = [i for i in result.ids[at : at + len(group.payloads)] if i >= first_new]
             ids = range(min(new), max(new) + 1) if new else range(0)
             if ids and state.level >= RELAYS:
@@ -93,7 +94,7 @@ def submit_linked(state: State, command: SubmitLinked, effects: Effects) -> Step
 
 
 def _is_unknown(state: State, group: LinkedGroup) -> bool:
-    """Whether a job that these wait for is over, and nobody says how it ended."""
+    """Return whether a dependency has ended and the command does not carry its outcome."""
     return any(
         not each.status and each.job_id not in state.tables.jobs for each in group.depends_on
     )
@@ -109,7 +110,8 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
     if not (group.depends_on or group.locks):
         return
     live, table = state.tables.jobs, state.tables.dependents
-    for job_id in filter(table.before, ids):  # created for no time, as those with locks are
+    # queued behind a unique key, and still without a due time
+    for job_id in filter(table.before, ids):
         due = {"run_at_ms": group.run_at_ms, "queue_timeout_ms": group.queue_timeout_ms}
         table.put(replace(table.get(job_id), **due))
     over = [each for each in group.depends_on if each.job_id not in live]
@@ -147,19 +149,20 @@ def job_before_ended(state: State, watcher: Watcher, finished: Finished, effects
     row = state.tables.dependents.get(watcher.id)
     if row.is_strict and finished.job.state == lifecycle.FAILED:
         return
-    _go_on(state, row, finished.job.id, effects)
+    _advance_successor(state, row, finished.job.id, effects)
 
 
 @on_purge(IN_ORDER)
 def job_before_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
-    """Who stood behind a dead letter is due in a moment."""
+    """Release the job that was queued behind a purged dead letter."""
     row = state.tables.dependents.get(watcher.id)
-    due_ms = max(row.run_at_ms, state.now_ms + 1)  # so nobody has to hear of it here
-    _go_on(state, replace(row, run_at_ms=due_ms), job_id, new_effects())
+    due_ms = max(row.run_at_ms, state.now_ms + 1)  # in the future, so that no effect is needed here
+    _advance_successor(state, replace(row, run_at_ms=due_ms), job_id, new_effects())
 
 
-def _go_on(state: State, row: Dependents, ended: int, effects: Effects) -> None:
-    """The job behind the one that ended begins, or waits for another one before it."""
+def _advance_successor(state: State, row: Dependents, ended: int, effects: Effects) -> None:
+    """Release the job that was queued behind `ended`, or make it wait for an earlier
+    predecessor."""
     table, job = state.tables.dependents, state.tables.jobs.get(row.first)
     key = job.extra.unique_key if job is not None and job.extra is not None else ""
     before = next_before(state, key, row.first, table.before(ended), is_strict=row.is_strict)
@@ -171,8 +174,8 @@ def _go_on(state: State, row: Dependents, ended: int, effects: Effects) -> None:
 
 
 def _waiting(state: State, row: Dependents) -> Iterator[Job]:
-    """The jobs among these that still wait: one may have been cancelled, or brought back by a
-    person."""
+    """Yield the jobs of this row that still wait, and release their timers. Others may have been
+    cancelled or replayed."""
     live = state.tables.jobs
     ids = [job_id for job_id in range(row.first, row.first + row.count) if job_id in live]
     for job in state.own_all(ids):
@@ -213,7 +216,7 @@ def _skip(state: State, row: Dependents, reason: str, effects: Effects) -> None:
 
 
 def create_later(state: State, group: JobGroup, needs: Needs | None, effects: Effects) -> range:
-    """Jobs that follow from others, with what they need."""
+    """Create follow-up jobs with their locks, keys and notes."""
     if needs is None:
         return create_group(state, group, effects)
     if needs.locks:
@@ -248,7 +251,7 @@ def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effec
 
 
 def follow(state: State, told: Followed, finished: Finished, effects: Effects) -> None:
-    """Create the job that is to follow this end, if there is one."""
+    """Create the success or failure callback for a finished job, if it has one."""
     has_completed = finished.job.state == lifecycle.COMPLETED
     callback = told.on_success if has_completed else told.on_failure
     if callback is None:
@@ -263,24 +266,24 @@ def follow(state: State, told: Followed, finished: Finished, effects: Effects) -
 def create_callbacks(
     state: State, callback: Callback, outcomes: Iterable[bytes], effects: Effects
 ) -> range:
-    """A job for each other one that ended, which is told how."""
+    """Create one callback job per outcome, with the outcome in its payload."""
     return create_later(state, _group_of(state, callback, outcomes), callback.needs, effects)
 
 
 def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:
-    now_ms, wait_ms, life_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
+    now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
     return JobGroup(
         callback.spec,
         [b'%b"job":%b}' % (callback.opening, as_data(state.level, each)) for each in outcomes],
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
-        deadline_ms=now_ms + life_ms if life_ms else 0,
+        deadline_ms=now_ms + total_ms if total_ms else 0,
     )
 
 
 def create_behind(
     state: State, before: int, callback: Callback, outcome: bytes, effects: Effects
 ) -> int:
-    """The same for one job that begins once the job `before` has ended, in whatever way."""
+    """Create a callback job that starts after the job `before` has ended with any outcome."""
     group = replace(
         _group_of(state, callback, [outcome]), run_at_ms=lifecycle.FOR_JOBS_MS, expires_at_ms=0
     )

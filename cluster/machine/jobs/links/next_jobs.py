@@ -1,4 +1,4 @@
-"""What follows from the end of a job begins in the entry that ends it, if a worker has room."""
+"""Assigns follow-up jobs in the log entry that made them ready, which saves one commit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.machine.tables import Job
 
 
 def note(state: State, effects: Effects, ready_from: int) -> None:
-    """Note which jobs became ready because others ended. Blocks are left to the dispatcher."""
+    """Record the jobs that became ready because others ended. Blocks are left to the dispatcher."""
     state.next_jobs += [
         entry.id
         for entry in effects.jobs_ready[ready_from:]

@@ -1,4 +1,4 @@
-"""Jobs that have to do with other jobs: which they wait for, and which follow their end."""
+"""The commands and values for submitting jobs with dependencies, callbacks or locks."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from cluster.machine.model import JobSpec
 from cluster.plan import Count, Ms
 from quorate.wire.parsing import limits
 
-LOCKS_MAX = limits.LOCKS_MAX  # places of all that one job takes
+LOCKS_MAX = limits.LOCKS_MAX  # the total of lock places that one job may take
 
 
 class Dependency(Struct, array_like=True, frozen=True, gc=False):
-    """A job that must complete first. The machine forgets jobs that have ended, so of such a one
-    the leader says what its history knows: its `status`, and in `reason` why it did not complete.
-    """
+    """A job that must complete first. The state does not keep finished jobs, so for those the
+    leader supplies `status` from its history, and in `reason` why the job did not complete."""
 
     job_id: int
     status: str = ""
@@ -27,7 +26,7 @@ class Dependency(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Needs(Struct, array_like=True, frozen=True, gc=False):
-    """What only few jobs have: locks for each attempt, keys for limits, and `notes`."""
+    """The optional side data of a job: locks for each attempt, limit keys and notes."""
 
     locks: Annotated[tuple[str, ...], Meta(max_length=LOCKS_MAX)] = ()
     keys: KeySet | None = None
@@ -35,8 +34,9 @@ class Needs(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Callback(Struct, array_like=True, frozen=True, gc=False):
-    """A job to be created when another one ends. Its payload is an object: `opening` is that up to
-    the field which tells of the other job. Its end may be followed, too."""
+    """A job to create when another job ends. Its payload is a JSON object: `opening` is the text
+    before the field `job`, which has the other job's outcome. A callback may have callbacks of its
+    own."""
 
     spec: JobSpec
     opening: bytes = b"{"
@@ -48,7 +48,8 @@ class Callback(Struct, array_like=True, frozen=True, gc=False):
 
 
 class LinkedGroup(JobGroup, array_like=True, frozen=True, gc=False):
-    """`queue_timeout_ms`: how long jobs that waited for others may wait for a worker then."""
+    """A job group with dependencies, callbacks or locks. `queue_timeout_ms` counts from when the
+    jobs become due after their dependencies."""
 
     depends_on: Annotated[tuple[Dependency, ...], Meta(max_length=limits.DEPENDENCIES_MAX)] = ()
     queue_timeout_ms: Ms = 0
@@ -62,8 +63,8 @@ class LinkedGroup(JobGroup, array_like=True, frozen=True, gc=False):
 
 
 class SubmitLinked(Struct, array_like=True, frozen=True, gc=False, tag=75):
-    """`SubmitJobs` for groups of which some are linked. Refused whole if a dependency has ended and
-    the leader did not know."""
+    """A `SubmitJobs` with linked groups. The whole command is refused if a dependency has ended and
+    the leader did not supply its status."""
 
     groups: list[LinkedGroup]
     request_key: str = ""
@@ -72,8 +73,8 @@ class SubmitLinked(Struct, array_like=True, frozen=True, gc=False, tag=75):
 
 
 class AssignNext(Struct, array_like=True, frozen=True, gc=False, tag=82):
-    """Give a worker up to `count` of the jobs that followed in this batch from the end of others,
-    as far as it offers them. Nobody knows their ids, or whether there are any, before."""
+    """Assign up to `count` jobs that became ready in this batch because others ended, if the worker
+    serves them. The leader cannot know in advance which jobs those are."""
 
     worker_id: int
     count: Count

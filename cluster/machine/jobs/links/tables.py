@@ -1,4 +1,4 @@
-"""Which jobs wait for others, and which are to be created when others end: a row for each group."""
+"""The tables of job dependencies and callbacks, with one row per group of jobs."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ DEPENDENTS, CALLBACKS, IN_ORDER = "dependents", "callbacks", "in_order"
 
 
 class Dependents(Struct, array_like=True, frozen=True, gc=False):
-    """`count` jobs from the id `first` on wait for those that are `open`. Then they are due at
-    `run_at_ms`, or at once. `in_order`: however those end; `is_strict`: but not while one
-    of them is a dead letter."""
+    """`count` jobs, with ids from `first` on, that wait for the jobs in `open`. Afterwards they are
+    due at `run_at_ms` or at once. With `in_order` any outcome releases them, but with `is_strict` a
+    dead letter does not."""
 
     first: int
     count: int
@@ -41,7 +41,7 @@ class DependentTable(Rows[int, Dependents]):
         self._watched = watched
 
     def of(self, job_id: int) -> Dependents | None:
-        """The row of a job, which several may share."""
+        """Return the row that covers this job, or None."""
         at = self._sorted.bisect_right(job_id)
         row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
         return row if row is not None and job_id < row.first + row.count else None
@@ -53,22 +53,23 @@ class DependentTable(Rows[int, Dependents]):
         return row is not None and row.first + row.count > job_ids.start
 
     def open_of(self, job_id: int) -> tuple[int, ...]:
-        """The jobs that must complete before this one."""
+        """Return the unfinished jobs that this job waits for."""
         row = self.of(job_id)
         return row.open if row is not None else ()
 
     def before(self, job_id: int) -> int:
-        """The job that this one begins after, however it ends; 0: none."""
+        """Return the predecessor after which this job starts, whatever its outcome, or 0."""
         row: Dependents | None = self._rows.get(job_id)
         return row.open[0] if row is not None and row.in_order else 0
 
     def behind(self, job_id: int) -> list[int]:
-        """The jobs that begin after this one, also those that have ended while they waited."""
+        """Return the jobs that are queued behind this job, including those that ended while
+        waiting."""
         return [watcher.id for watcher in self._watched.of(job_id) if watcher.kind == IN_ORDER]
 
     def wait_again(self, job_id: int, run_at_ms: int, stopping: int) -> bool:
-        """Whether a dead letter that lives again begins after another job: the one that it waited
-        for when it died, or one of its key whose attempt is being stopped."""
+        """Make a replayed dead letter wait for its former predecessor, or for `stopping`, a job of
+        its key that is being stopped. Returns whether it waits."""
         row = self.of(job_id)
         if row is None and stopping:
             row = Dependents(job_id, 1, (stopping,), in_order=True)
@@ -100,8 +101,8 @@ class DependentTable(Rows[int, Dependents]):
 
 
 class Callbacks(Struct, array_like=True, frozen=True, gc=False):
-    """What follows the end of each of `count` jobs from the id `first` on. `left` of them live, or
-    are dead letters that may live again."""
+    """The callbacks of `count` jobs with ids from `first` on. `left` of those jobs are still live
+    or are dead letters, which may be replayed."""
 
     first: int
     count: int
@@ -125,7 +126,7 @@ class CallbackTable(Rows[int, Callbacks]):
         return self._rows[first]
 
     def put(self, row: Callbacks) -> None:
-        """Without any that are left, the row goes."""
+        """Store the row, or delete it if none of its jobs is left."""
         if row.left:
             self._rows[row.first] = row
             self._watched.add_run(row.first, row.count, Watcher(CALLBACKS, row.first))

@@ -1,7 +1,7 @@
-"""Where the undo of a job runs if nobody has named a queue for it.
+"""Chooses the queue for a job's undo (saga compensation) if the user named none.
 
-That is `default`, as for every job. But who serves the queues of his tasks by name may have no
-worker there, and then nothing would ever be undone: it runs beside the job that it undoes instead.
+The usual queue is `default`. If no worker serves the undo task there, it would never run, so it
+goes to the queue of the job that it compensates.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ DEFAULT = "default"
 
 
 def with_queue(state: State, undo: Callback, queue: str) -> Callback:
-    """The undo of a job of this queue. It changes its queue only if workers of the other one take
-    it, and none of its own ever did, as far as that is known."""
+    """Return the undo job for a job of `queue`. It moves to `queue` only if workers serve it there
+    and no known worker has served it in the default queue."""
     spec = undo.spec
     tenant = queue[: queue.find(".") + 1]
     if (

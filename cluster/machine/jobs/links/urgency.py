@@ -1,7 +1,7 @@
-"""Whoever is waited for is as urgent as the most urgent job that waits for it.
+"""Priority inheritance: a job gets the priority of the most urgent job that waits for it.
 
-Else a critical job that depends on one of low priority would wait for all that comes before that
-one. What is raised stays so, also if nobody waits for it any more.
+Otherwise a critical job would be delayed by its low-priority dependency. A raised priority stays
+even when no job waits any more.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
 PENDING = frozenset((lifecycle.SCHEDULED, lifecycle.READY, lifecycle.RETRYING))
 MOMENT_MS = 200
-HURRIED_MAX = 1_000  # jobs, by one command: each of them costs as much as a change by hand
+HURRIED_MAX = 1_000  # jobs per command; each costs as much as a `ChangeJob`
 
 
 def hurry(
     state: State, job_ids: Iterable[int], priority: int, effects: Effects, most: int = HURRIED_MAX
 ) -> int:
-    """Somebody of this priority waits for these jobs, so they, and the jobs that they wait for,
-    become as urgent. Returns how many changed, the nearest first and no more than `most`."""
+    """Raise these jobs and their transitive dependencies to `priority`, nearest first. Returns how
+    many jobs changed, which is at most `most`."""
     ahead, raised = deque(job_ids), 0
     while ahead and raised < most:
         job = state.tables.jobs.get(ahead.popleft())
@@ -49,13 +49,13 @@ def hurry(
 
 
 def waited_for(state: State, job_id: int) -> list[int]:
-    """The jobs that this one waits for: to begin, or to go on."""
+    """Return the jobs that this job waits for: its dependencies and its function's open calls."""
     tables = state.tables
     return [*tables.dependents.open_of(job_id), *tables.callers.open_of(job_id)]
 
 
 def respec(state: State, job: Job, spec: JobSpec) -> None:
-    """A pending job that is not ready is of this kind from now on."""
+    """Give a new spec to a pending job that is not ready."""
     tables, old = state.tables, job.kind
     if spec == old.spec:
         return
@@ -68,14 +68,14 @@ def respec(state: State, job: Job, spec: JobSpec) -> None:
     if turn is not None and turn.place:
         tables.turns.leave(job.id)
         tables.turns.join(job.id, (*job.kind.lane, spec.priority), state.next_job_id)
-        state.next_job_id += 1  # an id that no job has
+        state.next_job_id += 1  # the position in the lock wait queue uses up a job id
         for name in turn.wants:
             state.lock_changed(name)
 
 
 def step_back(state: State, job: Job, effects: Effects) -> Job:
-    """It is no longer ready, and goes on in a row of its own: who still has the old one, in a ready
-    queue or on the way to a worker, has nothing."""
+    """Withdraw a ready job for `MOMENT_MS` and return its new row. The old row is invalidated, so
+    ready queues and assignments in flight ignore it."""
     row = state.take_back(job)
     state.tables.count(job, job.state, -1)
     row.state = (POSTPONE_RETRY if job.failures else POSTPONE)[job.state]

@@ -1,10 +1,10 @@
-"""Whoever watches a job is told of its end in the log entry that ends it, whatever ended it.
+"""Notifies the watchers of a job, such as dependents and workflows, in the log entry that ends it.
 
-So no crash can stand between the end of a job and what follows from it. A job that failed for good
-is watched for as long as it is a dead letter: it may live again, and end again.
+A crash therefore cannot separate a job's end from its consequences. A dead letter stays watched,
+because it may be replayed and end again.
 
-A watcher is a row of some table. The table adds it for each job, does so again when its rows are
-loaded from a snapshot, and registers with `on_end` what is called.
+A watcher is a row of some table. The table adds its watchers, adds them again when it is loaded
+from a snapshot, and registers its handler with `on_end`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ TOLD_AT_ONCE = 100
 
 
 class Watcher(NamedTuple):
-    """Somebody who is told when a job ends: the row `id` of the table that registered `kind`.
-    `place` is for that row to find what the job is to it."""
+    """A subscriber to a job's end: the row `id` of the table that registered `kind`. `place` tells
+    that row which of its jobs has ended."""
 
     kind: str
     id: int
@@ -33,13 +33,14 @@ class Watcher(NamedTuple):
 
 
 class Watched:
-    """Which jobs are watched, and by whom: single ones, and jobs that were created together."""
+    """The index from job ids to watchers, for single jobs and for ranges of jobs created
+    together."""
 
     __slots__ = ("_runs", "_single")
 
     def __init__(self) -> None:
         self._single: dict[int, dict[Watcher, None]] = {}
-        self._runs: SortedDict = SortedDict()  # id of the first job -> (id after the last, who)
+        self._runs: SortedDict = SortedDict()  # first job id -> (id after the last, watcher)
 
     def __bool__(self) -> bool:
         return bool(self._single or self._runs)
@@ -55,15 +56,14 @@ class Watched:
                 del self._single[job_id]
 
     def add_run(self, first: int, count: int, watcher: Watcher) -> None:
-        """Watch `count` jobs that were created together, and that nobody else watches as a run."""
+        """Watch a range of `count` jobs. The range must not overlap another watched range."""
         self._runs[first] = (first + count, watcher)
 
     def drop_run(self, first: int) -> None:
         self._runs.pop(first, None)
 
     def of(self, job_id: int) -> list[Watcher]:
-        """The watchers of a job, sorted: a replica that was restored from a snapshot tells them in
-        the same order."""
+        """Return a job's watchers, sorted so that every replica notifies them in the same order."""
         found = list(self._single.get(job_id, ()))
         at = self._runs.bisect_right(job_id)
         if at:
@@ -73,14 +73,15 @@ class Watched:
         return sorted(found) if len(found) > 1 else found
 
     def has_any(self, job_ids: Sequence[int]) -> bool:
-        """Whether any of these jobs is watched, or as one of a run any between them."""
+        """Return whether any of these jobs may be watched. A watched range between the ids also
+        counts."""
         if self._single and not self._single.keys().isdisjoint(job_ids):
             return True
         at = self._runs.bisect_right(max(job_ids)) if self._runs else 0
         return bool(at and self._runs.peekitem(at - 1)[1][0] > min(job_ids))
 
     def run_of(self, job_id: int) -> int:
-        """The first job of the run that this one is in."""
+        """Return the first id of the watched range that contains this job."""
         first: int = self._runs.peekitem(self._runs.bisect_right(job_id) - 1)[0]
         return first
 
@@ -91,12 +92,12 @@ RevivalHandler = Callable[["State", Watcher, int], None]
 END_HANDLERS: dict[str, EndHandler] = {}
 PURGE_HANDLERS: dict[str, PurgeHandler] = {}
 REVIVAL_HANDLERS: dict[str, RevivalHandler] = {}
-HEAR_AT_ONCE: set[str] = set()  # kinds that begin nothing when a job is cancelled
+HEAR_AT_ONCE: set[str] = set()  # kinds that start no work when a job is cancelled
 RETRY_VETOES: dict[str, Callable[[State, Watcher], bool]] = {}
 
 
 def on_end(kind: str) -> Callable[[EndHandler], EndHandler]:
-    """Register who listens for watchers of this kind."""
+    """Return a decorator that registers this kind's handler for the end of a watched job."""
 
     def register(function: EndHandler) -> EndHandler:
         END_HANDLERS[kind] = function
@@ -106,7 +107,7 @@ def on_end(kind: str) -> Callable[[EndHandler], EndHandler]:
 
 
 def on_purge(kind: str) -> Callable[[PurgeHandler], PurgeHandler]:
-    """Register who wants to know that a dead letter was purged, and will never live again."""
+    """Return a decorator that registers this kind's handler for a purged dead letter."""
 
     def register(function: PurgeHandler) -> PurgeHandler:
         PURGE_HANDLERS[kind] = function
@@ -116,7 +117,7 @@ def on_purge(kind: str) -> Callable[[PurgeHandler], PurgeHandler]:
 
 
 def on_revival(kind: str) -> Callable[[RevivalHandler], RevivalHandler]:
-    """Register who wants to know that a dead letter lives again."""
+    """Return a decorator that registers this kind's handler for a replayed dead letter."""
 
     def register(function: RevivalHandler) -> RevivalHandler:
         REVIVAL_HANDLERS[kind] = function
@@ -126,11 +127,11 @@ def on_revival(kind: str) -> Callable[[RevivalHandler], RevivalHandler]:
 
 
 def tell(state: State, finished: Finished, effects: Effects) -> Steps[None]:
-    """A job ended. A hundred thousand may have waited for it. While its attempt is still being
-    stopped, only those hear of it who begin nothing upon that."""
+    """Notify a finished job's watchers, yielding because there may be a hundred thousand. If its
+    attempt is still stopping, only watchers that start no new work are notified now."""
     stopping = state.tables.stopping.by_job.get(finished.job.id)
     for count, watcher in enumerate(state.tables.watched.of(finished.job.id), 1):
-        if stopping is not None and not _hears_at_once(watcher, stopping):
+        if stopping is not None and not _is_notified_at_once(watcher, stopping):
             continue
         steps = END_HANDLERS[watcher.kind](state, watcher, finished, effects)
         if steps is not None:
@@ -142,27 +143,27 @@ def tell(state: State, finished: Finished, effects: Effects) -> Steps[None]:
 def tell_stopped(
     state: State, stopped: Stopping, finished: Finished, effects: Effects
 ) -> Steps[None]:
-    """The attempt of a cancelled job has ended: now the others hear of it."""
+    """Notify the remaining watchers of a cancelled job after its attempt has stopped."""
     for watcher in state.tables.watched.of(finished.job.id):
-        if not _hears_at_once(watcher, stopped):
+        if not _is_notified_at_once(watcher, stopped):
             steps = END_HANDLERS[watcher.kind](state, watcher, finished, effects)
             if steps is not None:
                 yield from steps
 
 
-def _hears_at_once(watcher: Watcher, stopping: Stopping) -> bool:
+def _is_notified_at_once(watcher: Watcher, stopping: Stopping) -> bool:
     return watcher.kind in HEAR_AT_ONCE or watcher.id == stopping.workflow_id
 
 
 def purged(state: State, job_id: int, payload: bytes) -> None:
-    """A dead letter is gone for good."""
+    """Notify the watchers of a dead letter that it was purged."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in PURGE_HANDLERS:
             PURGE_HANDLERS[watcher.kind](state, watcher, job_id, payload)
 
 
 def must_stay_dead(state: State, job_id: int) -> bool:
-    """Whether a watcher forbids to retry this dead letter, as the work that it was part of was
+    """Return whether a watcher forbids retrying this dead letter, because its workflow was
     undone."""
     watchers = state.tables.watched.of(job_id)
     return any(
@@ -171,7 +172,7 @@ def must_stay_dead(state: State, job_id: int) -> bool:
 
 
 def revived(state: State, job_id: int) -> None:
-    """A dead letter lives again."""
+    """Notify the watchers of a dead letter that it was replayed."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in REVIVAL_HANDLERS:
             REVIVAL_HANDLERS[watcher.kind](state, watcher, job_id)

@@ -1,4 +1,4 @@
-"""How much memory the jobs of each queue take, about: asked for when little is left."""
+"""Estimates how much memory the jobs of each queue use. The node asks when memory is low."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 PORTION = 500
-ROW_BYTES = 400  # of a job beside its payload
+ROW_BYTES = 400  # per job, without its payload
 
 
 def backlogs(state: State) -> Search[Counter[str]]:
-    """Of all queues that have any, dead letters included. Others may run in between."""
+    """Return the estimated bytes per queue, including dead letters. It yields between chunks."""
     found, jobs, dead = Counter[str](), state.tables.jobs, state.tables.dead
     for place, block in enumerate(list(jobs.blocks.values()), 1):
         found[block.kind.queue.name] += len(block.payloads)

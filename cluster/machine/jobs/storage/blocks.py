@@ -1,9 +1,8 @@
-"""Blocks: like jobs of one submission that wait, as columns instead of rows.
+"""Blocks: waiting jobs of one submission, stored as columns instead of rows.
 
-A pending job that nobody has touched differs from its neighbours in its id and its payload only. So
-a block keeps one blob of payloads with the places where they end, and everything else once. A job
-gets a row of its own when something happens to it alone: it is assigned, cancelled, it expires.
-From then on it is gone from its block, for good; an undo makes another one.
+Such jobs differ only in id and payload, so a block keeps one blob of payloads with their offsets,
+and everything else once. A job leaves its block when it is assigned, cancelled, changed or expired.
+It never returns to that block; an undo creates a new one.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ from cluster.machine.jobs.storage.slices import (
 )
 from cluster.timerwheel import Timer
 
-BLOCK_JOBS_MIN = 8  # for fewer, the block costs as much as their rows
+BLOCK_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
 BLOCK_JOBS_MAX = 1_000
 BLOCK_BYTES_MAX = 256 << 10
 
 
 class Block(Struct, gc=False):
-    """Like jobs with the ids `id` to `id + count - 1`, except those that have left. `ends[i]` to
-    `ends[i + 1]` is the payload of the i-th job. `extra`, if there is one, holds for each of them:
-    bounds of its lifetime, mostly."""
+    """Jobs with consecutive ids from `id` on, except those marked in `gone`. The payload of job i
+    is `payloads[ends[i]:ends[i + 1]]`. `extra`, which usually holds time limits, applies to every
+    job."""
 
     id: int
     kind: SpecRow
@@ -46,14 +45,14 @@ class Block(Struct, gc=False):
     created_ms: int
     run_at_ms: int
     live: int
-    packed: int  # so many were live when the blob was written
-    gone: bytearray | None = None  # a byte per job; None: all are here
+    packed: int  # the number of live jobs when the blob was last compacted
+    gone: bytearray | None = None  # one byte per job; None: no job has left
     timer: Timer | None = None
     extra: JobExtra | None = None
     shown: dict[int, Job] | None = None
-    lent: int = 0  # somebody may have taken jobs with lower ids, and needs no rows yet
+    lent: int = 0  # the dispatcher may have reserved jobs with lower ids, without rows
     left: dict[int, Job] | None = (
-        None  # the rows of those that something befell before they started
+        None  # rows of reserved jobs that left the block before they started
     )
 
     @property
@@ -68,7 +67,7 @@ class Block(Struct, gc=False):
         return self.gone is None or not self.gone[at]
 
     def next_live(self, job_id: int) -> int:
-        """The first job of the block from this id on, 0 if there is none."""
+        """Return the first id from `job_id` on that is still in the block, or 0."""
         at = job_id - self.id
         if self.gone is not None:
             at = self.gone.find(0, at)
@@ -76,20 +75,20 @@ class Block(Struct, gc=False):
         return job_id if at < len(self.ends) - 1 else 0
 
     def next_gone(self, job_id: int, end: int) -> int:
-        """The first id from this one on whose job has left the block; `end` if there is none before
-        it."""
+        """Return the first id from `job_id` on that has left the block, or `end` if none before it
+        has."""
         if self.gone is None:
             return end
         at = self.gone.find(1, job_id - self.id, end - self.id)
         return self.id + at if at >= 0 else end
 
     def around(self, job_id: int) -> range:
-        """This job of the block and its neighbours, as far as none between them has left."""
+        """Return the longest range of ids around this job that are all still in the block."""
         before = -1 if self.gone is None else self.gone.rfind(1, 0, job_id - self.id)
         return range(self.id + before + 1, self.next_gone(job_id, self.end))
 
     def count(self, start: int, end: int) -> int:
-        """How many jobs from one id to before another are here."""
+        """Return how many jobs in [start, end) are still in the block."""
         gone = self.gone
         return end - start if gone is None else gone.count(0, start - self.id, end - self.id)
 
@@ -99,17 +98,18 @@ class Block(Struct, gc=False):
         return iter(ids) if self.gone is None else compress(ids, map((0).__eq__, self.gone))
 
     def ids_between(self, start: int, end: int) -> Iterator[int]:
-        """Of those that are here now, from one id of the block to before another."""
+        """Iterate over the ids in [start, end) that are still in the block."""
         ids, gone = range(start, end), self.gone
         if gone is None:
             return iter(ids)
         return compress(ids, map((0).__eq__, gone[start - self.id : end - self.id]))
 
     def run(self, ids: Sequence[int], at: int) -> list[int]:
-        """The jobs of `ids` from position `at` on that are in the block and follow each other."""
+        """Return the consecutive ids at the start of `ids[at:]` that are still in the block."""
         first = ids[at]
         count = self.next_gone(first, min(first + len(ids) - at, self.end)) - first
-        if ids[at + count - 1] - first != count - 1:  # mostly ids grow: then this finds the end
+        # ids usually ascend, and then bisection finds the end
+        if ids[at + count - 1] - first != count - 1:
             count = bisect_right(range(count), 0, key=lambda n: ids[at + n] - first - n)
         found, expected = list(ids[at : at + count]), range(first, first + count)
         if not are_neighbours(found):
@@ -117,17 +117,18 @@ class Block(Struct, gc=False):
         return found
 
     def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
-        """Of a `run`."""
+        """Return the payloads of consecutive jobs."""
         at = ids[0] - self.id
         return cut(self.payloads, self.ends[at : at + len(ids) + 1])
 
     def look(self, job_id: int) -> Job:
-        """The job as a row. Only to be read: the block does not know it."""
+        """Return a read-only row for a job. Changing the row does not change the block."""
         shown = self.shown.get(job_id) if self.shown is not None else None
         return shown if shown is not None else self._rows((job_id,))[0]
 
     def show(self, ids: Sequence[int]) -> list[Job]:
-        """The rows that these jobs will leave in, as `leave` gives the same ones."""
+        """Materialise rows for these jobs and remember them, so that `leave` returns the same
+        objects."""
         rows = self._rows(ids)
         if self.shown is None:
             self.shown = {}
@@ -138,7 +139,8 @@ class Block(Struct, gc=False):
         return rows
 
     def leave(self, ids: Sequence[int]) -> list[Job]:
-        """Give these jobs, a `run`, rows of their own, each with the `extra` of the block."""
+        """Remove consecutive jobs from the block and return their rows, each with a copy of
+        `extra`."""
         rows = self._leaving(ids)
         if rows is None:
             rows = self._rows(ids)
@@ -146,21 +148,22 @@ class Block(Struct, gc=False):
             if self.left is None:
                 self.left = {}
             self.left.update(zip(ids, rows, strict=True))
-        self._book_gone(ids)
+        self._mark_gone(ids)
         return rows
 
     def is_plain(self, ids: range) -> bool:
-        """Whether these jobs wait for nothing but their turn, and nobody has taken any."""
+        """Return whether these jobs have no time limits or dependencies, and none is reserved or
+        has a row."""
         if self.extra is not None or self.run_at_ms == lifecycle.FOR_JOBS_MS:
             return False
         return ids.start >= self.lent and (not self.shown or self.shown.keys().isdisjoint(ids))
 
     def leave_together(self, ids: range) -> Slice:
-        """As `leave` without rows, for jobs that are plain and about to end."""
+        """Remove plain jobs that are about to end, and return them as a slice instead of rows."""
         at = ids.start - self.id
         ends = self.ends[at : at + len(ids) + 1]
         some = Slice(self.look(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
-        self._book_gone(ids)
+        self._mark_gone(ids)
         return some
 
     def start(
@@ -171,8 +174,8 @@ class Block(Struct, gc=False):
         timer: Timer,
         attempt: int = 1,
     ) -> list[Job]:
-        """As `leave`, for a ready block: their first attempts begin, each at the worker beside it.
-        A row that is made as it will be costs half as much as one that is changed."""
+        """Remove ready jobs from the block and return them as running rows, each on its worker.
+        Building a row in its final state costs half as much as changing it."""
         rows = self._leaving(ids)
         if rows is None:
             rows = self._rows(ids, lifecycle.RUNNING, attempt, worker_ids, started_ms, timer)
@@ -180,19 +183,20 @@ class Block(Struct, gc=False):
             for row, worker_id in zip(rows, worker_ids, strict=True):
                 row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
                 row.worker_id, row.started_ms = worker_id, started_ms
-        self._book_gone(ids)
+        self._mark_gone(ids)
         return rows
 
     def start_together(
         self, ids: Sequence[int], worker_id: int, started_ms: int, timer: Timer, attempt: int
     ) -> Slice | None:
-        """The same at one worker; rows that were shown go on, and no others are made. None if some
-        have more of their own."""
+        """Start ready jobs on one worker as a slice, reusing materialised rows and creating no
+        others. Returns None if the block has `extra` fields."""
         if self.extra is not None:
             return None
         at, count = ids[0] - self.id, len(ids)
         ends = self.ends[at : at + count + 1]
-        payloads = self.payloads[ends[0] : ends[-1]]  # others of the block may go before
+        # a copy, so the block's blob can be freed first
+        payloads = self.payloads[ends[0] : ends[-1]]
         like = Job(
             ids[0], self.kind, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING, self.created_ms,
             self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
@@ -201,21 +205,21 @@ class Block(Struct, gc=False):
         for row in shown or ():
             row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
             row.worker_id, row.started_ms = worker_id, started_ms
-        self._book_gone(ids)
+        self._mark_gone(ids)
         return Slice(like, payloads, ends, ends[0], count, count, shown)
 
     def _leaving(self, ids: Sequence[int]) -> list[Job] | None:
-        """Their rows, if any of them was shown."""
+        """Take the rows of these jobs if any was materialised by `show`. Otherwise return None."""
         shown = self.shown
         if not shown or shown.keys().isdisjoint(ids):
             return None
         before = len(shown)
         rows = [*map(shown.pop, ids, repeat(None))]
-        if before - len(shown) == len(ids):  # as mostly: who takes jobs looks at all of them
+        if before - len(shown) == len(ids):  # the common case: all were materialised together
             return cast(list[Job], rows)
         return [row or self._rows([i])[0] for i, row in zip(ids, rows, strict=True)]
 
-    def _book_gone(self, ids: Sequence[int]) -> None:
+    def _mark_gone(self, ids: Sequence[int]) -> None:
         if self.gone is None:
             self.gone = bytearray(len(self.ends) - 1)
         at, count = ids[0] - self.id, len(ids)
@@ -245,18 +249,18 @@ class Block(Struct, gc=False):
         return rows
 
     def pack(self) -> None:
-        """Leave the payloads out that are gone."""
+        """Compact the blob by dropping the payloads of jobs that have left."""
         self.payloads, self.ends = self.packed_columns()
         self.packed = self.live
 
     def packed_columns(self) -> tuple[bytes, Ends]:
-        """Blob and ends without the payloads that are gone, which count as empty."""
+        """Return the blob and offsets with empty payloads for the jobs that have left."""
         if self.gone is None or self.live == self.packed:
             return self.payloads, self.ends
         return packed(self.payloads, self.ends, self._runs_left(self.gone))
 
     def _runs_left(self, gone: bytearray) -> Iterator[tuple[int, int]]:
-        """From which place to which there are jobs."""
+        """Yield the (start, end) index ranges of the jobs that are still in the block."""
         end = 0
         while (start := gone.find(0, end)) >= 0:
             end = gone.find(1, start)
@@ -265,8 +269,8 @@ class Block(Struct, gc=False):
 
 
 def cuts(lengths: Sequence[int]) -> list[int]:
-    """Where to cut payloads of these lengths into blocks: the positions between pieces, none too
-    large."""
+    """Return the indexes at which to split payloads of these lengths into blocks of bounded
+    size."""
     count = len(lengths)
     if count <= BLOCK_JOBS_MAX and sum(lengths) <= BLOCK_BYTES_MAX:
         return [0, count]

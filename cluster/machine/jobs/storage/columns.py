@@ -1,7 +1,7 @@
-"""Jobs by columns, as snapshots hold live ones and dead letters.
+"""The columnar snapshot encoding of live jobs and dead letters.
 
-Like jobs come in batches, so a column of one value is stored as that value and most columns are one
-number. Fields are appended with defaults, never reordered.
+A column whose values are all equal is stored as that one value, which is the usual case. Fields are
+appended with defaults and never reordered.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Column = int | list[int]
 
 
 class ExtraRow(Struct, array_like=True, gc=False):
-    """`JobExtra` in a snapshot. Of a timer only whether there is one is kept."""
+    """A `JobExtra` in a snapshot. For the timers it stores only whether they exist."""
 
     unique_key: str
     unique_ttl_ms: int
@@ -35,8 +35,8 @@ class ExtraRow(Struct, array_like=True, gc=False):
 
 
 class JobColumns(Struct, array_like=True, gc=False):
-    """`specs` are positions in a list of specs; `timers` due times, 0 for none; `extras` go with
-    the rows at the positions `extra_at`."""
+    """A group of jobs in a snapshot. `specs` holds indexes into a list of specs, and `timers` due
+    times (0: none). `extras` belong to the rows at the indexes in `extra_at`."""
 
     ids: list[int]
     specs: Column
@@ -51,14 +51,14 @@ class JobColumns(Struct, array_like=True, gc=False):
     timers: Column
     extra_at: list[int]
     extras: list[ExtraRow]
-    apart: bool = False  # they stand in no order, see `JobTable`
+    apart: bool = False  # the rows belong to `JobTable.apart` and are unordered
 
 
 # -- writing -------------------------------------------------------------------------------------
 
 
 def weight(jobs: Sequence[Job]) -> int:
-    """About how many bytes they take."""
+    """Estimate the encoded size of these jobs in bytes."""
     return sum([len(job.payload) for job in jobs]) + sum(
         len(attempt.log) + len(attempt.error_message)
         for job in jobs
@@ -90,7 +90,8 @@ def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> J
 def columns_for_many(
     some: JobColumns, times: list[int], ids: list[int], payloads: list[bytes]
 ) -> JobColumns:
-    """The columns of these jobs, of which so many are like each of `some`; none has an extra."""
+    """Expand columns to many jobs without extras: entry i of `some` is repeated `times[i]`
+    times."""
     shared = {
         name: repeated(column, times)
         for name, column in asdict(some).items()
@@ -100,7 +101,7 @@ def columns_for_many(
 
 
 def repeated(values: Sequence[Any], times: list[int]) -> list[Any]:
-    """Each value so many times."""
+    """Return a list in which value i is repeated `times[i]` times."""
     return [*chain.from_iterable(map(repeat, values, times))]
 
 
@@ -121,7 +122,8 @@ def _extra_row(extra: JobExtra) -> ExtraRow:
 
 
 def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
-    """Rows without timers and extras. Raises ValueError if the columns differ in length."""
+    """Decode job rows without timers and extras. Raises ValueError if the columns differ in
+    length."""
     count = len(columns.ids)
     for column in (
         columns.specs, columns.payloads, columns.states, columns.created_ms, columns.run_at_ms,
@@ -148,7 +150,7 @@ def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
 
 
 def job_extra(row: ExtraRow) -> JobExtra:
-    """Without its timers."""
+    """Decode a `JobExtra` without its timers."""
     return JobExtra(
         row.unique_key, row.unique_ttl_ms, row.schedule_id, row.nominal_ms,
         row.expires_at_ms, row.deadline_ms, row.attempts, stop_by_ms=row.stop_by_ms,
@@ -156,7 +158,7 @@ def job_extra(row: ExtraRow) -> JobExtra:
 
 
 def at(rows: list[Any], position: int) -> Any:
-    """`rows[position]`, but never counted from the end."""
+    """Return `rows[position]`, but raise IndexError for a negative position."""
     if position < 0:
         raise IndexError(position)
     return rows[position]
@@ -167,7 +169,7 @@ def spread(column: Column, count: int) -> Iterable[int]:
 
 
 def _shared(column: Column, count: int, seen: dict[int, int]) -> Iterable[int]:
-    """The column with one object per value: as many jobs as share a moment share its memory."""
+    """Iterate over a column with equal values interned, so that equal timestamps share memory."""
     if isinstance(column, int):
         return repeat(column, count)
     return map(seen.setdefault, column, column)

@@ -1,4 +1,4 @@
-"""Submissions: like jobs together, as the leader puts them into the log."""
+"""The submission commands, in which jobs with the same options form a group."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ FOLLOWING = frozenset((ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_S
 
 
 class JobGroup(Struct, array_like=True, frozen=True, gc=False):
-    """Like jobs, in the order of the request. Times are epoch ms, 0 means none (now)."""
+    """Jobs with the same options, in request order. Times are epoch ms, and 0 means none or now."""
 
     spec: JobSpec
     payloads: list[bytes]
     run_at_ms: Ms = 0
     expires_at_ms: Ms = 0
-    deadline_ms: Ms = 0  # whole life, all attempts
+    deadline_ms: Ms = 0  # covers all attempts
     unique_keys: list[str] | None = None
     on_conflict: int = ON_CONFLICT_RETURN
-    # How long a unique key outlives its job. With ON_CONFLICT_AFTER it does not, and this is the
-    # time for which a job that waits may be put off.
+    # How long a unique key outlives its job. With ON_CONFLICT_AFTER it is instead the longest time
+    # by which debouncing may defer the job.
     unique_ttl_ms: Ms = 0
 
     def __post_init__(self) -> None:
@@ -47,8 +47,8 @@ class JobGroup(Struct, array_like=True, frozen=True, gc=False):
 
 
 class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
-    """Jobs that differ only in their priorities: a byte for each, or none if all have the priority
-    of the spec."""
+    """A group whose jobs differ in priority. `priorities` has one byte per job, or is empty if all
+    jobs have the spec's priority."""
 
     priorities: bytes = b""
 
@@ -60,7 +60,7 @@ class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
                 raise ValueError("a priority is out of range")
 
     def by_priority(self) -> Iterator[JobGroup]:
-        """The same jobs in groups of one priority each, in order."""
+        """Split the group into consecutive groups with one priority each."""
         at = 0
         for priority, run in groupby(self.priorities):
             count = len(list(run))
@@ -72,7 +72,7 @@ class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
 
 
 class SubmitJobs(Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """Create jobs. With a `request_key`, a second submission answers what the first did."""
+    """Create jobs. A repeated submission with the same `request_key` returns the first result."""
 
     groups: list[JobGroup]
     request_key: str = ""
@@ -81,7 +81,7 @@ class SubmitJobs(Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class SubmitMixed(Struct, array_like=True, frozen=True, gc=False, tag=61):
-    """`SubmitJobs` for groups of which some have jobs of several priorities."""
+    """A `SubmitJobs` whose groups may have jobs of several priorities."""
 
     groups: list[MixedGroup]
     request_key: str = ""

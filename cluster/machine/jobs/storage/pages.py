@@ -1,4 +1,5 @@
-"""Rows of jobs by id, in many dicts: one for a million of them holds the loop when it grows."""
+"""Maps job ids to rows in many small dicts, because resizing one huge dict blocks the event
+loop."""
 
 from __future__ import annotations
 
@@ -15,8 +16,8 @@ NO_PAGE: Mapping[int, Job] = {}
 
 
 class Pages(Mapping[int, Job]):
-    """Whoever needs many rows of neighbours takes their page and spares a call for each. Iterating
-    goes from page to page, and in each by the order in which the rows came."""
+    """A mapping from job id to row, split into pages by id. Bulk operations use a page directly to
+    avoid a call per job. Iteration goes page by page, in insertion order."""
 
     __slots__ = ("_count", "pages")
 
@@ -47,7 +48,7 @@ class Pages(Mapping[int, Job]):
         return _Values(self)
 
     def page_of(self, job_id: int) -> Mapping[int, Job]:
-        """Rows of neighbours, and of this job if it is here at all."""
+        """Return the page that would contain this job."""
         return self.pages.get(job_id >> PAGE_BITS, NO_PAGE)
 
     def has_any(self, ids: range) -> bool:
@@ -62,7 +63,7 @@ class Pages(Mapping[int, Job]):
         )
 
     def put(self, job: Job) -> None:
-        """A new row, or another one of the same job."""
+        """Insert or replace a job's row."""
         job_id = job.id
         page = self.pages.get(job_id >> PAGE_BITS)
         if page is None or job_id not in page:
@@ -71,14 +72,14 @@ class Pages(Mapping[int, Job]):
         page[job_id] = job
 
     def put_run(self, ids: Sequence[int], rows: Sequence[Job]) -> None:
-        """The same for many, whose ids grow."""
-        if ids and ids[0] >> PAGE_BITS == ids[-1] >> PAGE_BITS:  # as mostly
+        """Insert many rows with ascending ids."""
+        if ids and ids[0] >> PAGE_BITS == ids[-1] >> PAGE_BITS:  # the common case
             self._put(ids[0] >> PAGE_BITS, zip(ids, rows, strict=True))
         else:
             self.put_all(ids, rows)
 
     def put_all(self, ids: Sequence[int], rows: Sequence[Job]) -> None:
-        """The same for many in any order."""
+        """Insert many rows in any order."""
         pairs = zip(ids, rows, strict=True)
         for number, some in groupby(pairs, lambda pair: pair[0] >> PAGE_BITS):
             self._put(number, some)
@@ -92,7 +93,7 @@ class Pages(Mapping[int, Job]):
         self._count += len(page) - before
 
     def take(self, job_id: int) -> bool:
-        """Whether this row was here; it no longer is."""
+        """Remove a job's row, and return whether it existed."""
         page = self.by_number.get(job_id >> PAGE_BITS)
         if page is None or page.pop(job_id, None) is None:
             return False
@@ -102,7 +103,7 @@ class Pages(Mapping[int, Job]):
         return True
 
     def drop(self, job_ids: Sequence[int]) -> None:
-        """These rows, all of one page. KeyError if one is missing."""
+        """Remove rows that are all in one page. Raises KeyError if one is missing."""
         number = job_ids[0] >> PAGE_BITS
         page = self.pages[number]
         for job_id in job_ids:
@@ -112,7 +113,7 @@ class Pages(Mapping[int, Job]):
             del self.pages[number]
 
     def clear_slowly(self) -> None:
-        """Row by row, so that other threads get their turn."""
+        """Remove all rows one by one, so that other threads can run meanwhile."""
         while self.by_number:
             _, page = self.by_number.popitem()
             while page:
@@ -121,20 +122,20 @@ class Pages(Mapping[int, Job]):
 
 
 class Apart(Pages):
-    """Rows that stand in no order. All jobs of a slice have it in their places until somebody looks
-    at one of them: then others will be looked at, too.
+    """The unordered part of the job table, which also holds slices. Each job of a slice maps to the
+    `Slice` until one of them is looked up, which creates rows for all of them.
 
-    As long as nobody looks at any, and its jobs end in the order of their ids, a slice is `closed`:
-    they do not even have places.
+    A slice is *closed* while no job of it was looked up and its jobs end in id order. The jobs of a
+    closed slice have no entries in the pages at all.
     """
 
     __slots__ = ("_firsts", "closed", "in_slices")
 
     def __init__(self) -> None:
         self.closed: dict[int, Slice] = {}  # by the id of their first job
-        self._firsts: dict[int, Slice] = {}  # the same by that of the first that has not ended
+        self._firsts: dict[int, Slice] = {}  # the closed slices by their first unfinished job
         super().__init__()
-        self.in_slices = 0  # so many have no row yet
+        self.in_slices = 0  # the number of jobs that have no row yet
 
     @property
     def by_number(self) -> dict[int, dict[int, Job]]:
@@ -146,7 +147,7 @@ class Apart(Pages):
         return self.by_number.get(job_id >> PAGE_BITS, NO_PAGE)
 
     def has_any(self, ids: range) -> bool:
-        """Closed slices stay so."""
+        """Return whether any of these jobs is here, without opening closed slices."""
         return super().has_any(ids) or any(
             first < ids.stop and first + some.left > ids.start
             for first, some in self._firsts.items()
@@ -162,7 +163,7 @@ class Apart(Pages):
     def __getitem__(self, job_id: int) -> Job:
         some: Any = super().__getitem__(job_id)
         if type(some) is Slice:
-            self._make(some)
+            self._materialise(some)
         return super().__getitem__(job_id)
 
     def values(self) -> ValuesView[Job]:
@@ -171,19 +172,19 @@ class Apart(Pages):
         return super().values()
 
     def put_slice(self, some: Slice) -> None:
-        """Jobs without rows that just began."""
+        """Add a closed slice of jobs that have just started."""
         self.closed[some.like.id] = self._firsts[some.like.id] = some
         self._count += some.left
         self.in_slices += some.left
 
     def places_of(self, ids: Sequence[int]) -> Iterator[Any]:
-        """Rows, slices, or None for a job that is elsewhere or in a closed slice; all for jobs of
-        one page."""
+        """Yield each job's row or slice, or None if the job is absent or in a closed slice. Only
+        the page of the first id is searched."""
         return map(self.pages.get(ids[0] >> PAGE_BITS, NO_PAGE).get, ids)
 
     def slices_of(self, ids: list[int]) -> list[tuple[Slice, int]] | None:
-        """The slices of these jobs, and how many neighbours are in each. None if any has a row, is
-        not here, or is named twice."""
+        """Return the slices of these jobs, each with its number of consecutive ids. Returns None if
+        any job has a row, is absent or is listed twice."""
         found, at, all_closed = list[tuple[Slice, int]](), 0, True
         while at < len(ids):
             first, before = self._firsts.get(ids[at]), at
@@ -204,15 +205,16 @@ class Apart(Pages):
         return found if all_closed or len({*ids}) == len(ids) else None
 
     def _slices_of_open(self, ids: list[int]) -> list[tuple[Slice, int]] | None:
-        """A job is none of a slice, or it is not its turn."""
+        """Open all closed slices and retry `slices_of`, after a job was not next in a closed
+        slice."""
         if not self.closed:
             return None
         self._open()
         return self.slices_of(ids)
 
     def has_rows(self, jobs: Sequence[Job]) -> bool:
-        """Whether these are the very rows that stand here, or will when somebody looks. May be
-        False although they are, for jobs of several pages."""
+        """Return whether these exact row objects are the current ones, here or in a slice. It may
+        wrongly return False for jobs of several pages."""
         ids, at = [job.id for job in jobs], 0
         if all(map(is_, jobs, self.places_of(ids))):
             return True
@@ -234,8 +236,8 @@ class Apart(Pages):
         return True
 
     def together(self, runs: Iterable[range], worker_id: int) -> list[Slice] | None:
-        """The slices of these jobs, if each run is the whole of one. None if anything has happened
-        to any of them since they began at this worker."""
+        """Return the slices that match these ranges exactly. Returns None unless all their jobs are
+        still running unchanged on this worker."""
         found: list[Slice] = []
         for ids in runs:
             some = self._firsts.get(ids.start) or next(self.places_of(ids))
@@ -247,15 +249,15 @@ class Apart(Pages):
         return found
 
     def make_rows(self, ids: Sequence[int]) -> None:
-        """None of these jobs is in a slice any more, as far as it is of the page of the first."""
+        """Materialise the slices of these jobs. Only the page of the first id is searched."""
         places: list[Any] = [*map(self.page_of(ids[0]).get, ids)]
         if Slice in set(map(type, places)):
             for some in [place for place, _ in groupby(places)]:
                 if type(some) is Slice and some.left:
-                    self._make(some)
+                    self._materialise(some)
 
     def drop_slices(self, ids: Sequence[int], runs: Iterable[tuple[Slice, int]]) -> None:
-        """These jobs never needed a row."""
+        """Remove finished jobs from their slices without creating rows."""
         at = 0
         for some, count in runs:
             if some.like.id in self.closed:
@@ -278,18 +280,18 @@ class Apart(Pages):
         else:
             del self.closed[some.like.id]
 
-    def _make(self, some: Slice) -> None:
+    def _materialise(self, some: Slice) -> None:
         ids = self._left(some)
         self.put_run(ids, some.rows_left(ids))
         self.in_slices -= len(ids)
         some.left = 0
 
     def _left(self, some: Slice) -> Sequence[int]:
-        """Who is still in the slice."""
+        """Return the ids of the jobs that are still in the slice."""
         ids = some.ids_after
         if some.left == len(ids):
             return ids
-        if ids[0] >> PAGE_BITS == ids[-1] >> PAGE_BITS:  # as mostly
+        if ids[0] >> PAGE_BITS == ids[-1] >> PAGE_BITS:  # the common case
             places = [*self.places_of(ids)]
         else:
             places = [next(self.places_of((job_id,))) for job_id in ids]
@@ -297,7 +299,7 @@ class Apart(Pages):
 
 
 class _Values(ValuesView[Job]):
-    """Without a look into the table for each."""
+    """A view of all rows that iterates over the pages directly, without a lookup per job."""
 
     _mapping: Pages
 

@@ -1,8 +1,8 @@
-"""The rows of jobs, and what they share.
+"""The in-memory rows of jobs, and the spec, queue and task rows that they share.
 
-Rows are msgspec structs without GC tracking: at millions of rows the cyclic collector must not
-walk them, and no row is ever part of a reference cycle (rows point at shared `SpecRow`s and at
-their `Timer`; timers know job ids, not rows).
+Rows are msgspec structs that the cyclic garbage collector does not track, because it must not walk
+millions of them. No row is part of a reference cycle: rows point to a `SpecRow` and a `Timer`, and
+timers hold job ids instead of rows.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cluster.timerwheel import Timer
 
 
 class QueueRow(Struct, gc=False):
-    """Live counts of one queue; `specs` of live jobs name it."""
+    """The live job counts of one queue. `specs` is the number of specs in use that name it."""
 
     name: str
     scheduled: int = 0
@@ -25,7 +25,7 @@ class QueueRow(Struct, gc=False):
 
 
 class TaskRow(Struct, gc=False):
-    """Jobs of one name, whatever their queue: how many run; `specs` of live jobs have it."""
+    """The counts of one task across all queues: its running jobs and its specs in use."""
 
     name: str
     running: int = 0
@@ -36,8 +36,8 @@ _NO_TASK = TaskRow("")
 
 
 class SpecRow(Struct, gc=False):
-    """An interned `JobSpec`; `jobs` live rows point here, at zero it is forgotten. Only one of live
-    jobs counts for a `task`."""
+    """An interned `JobSpec`. `jobs` counts the live jobs that use it, and at zero it is removed.
+    `task` is a placeholder in the specs of dead letters that were loaded from a snapshot."""
 
     spec: JobSpec
     queue: QueueRow
@@ -58,16 +58,16 @@ class JobExtra(Struct, gc=False):
     attempts: list[Attempt] | None = None
     expire_timer: Timer | None = None
     deadline_timer: Timer | None = None
-    stop_by_ms: int = 0  # it was asked to stop; then its attempt ends whatever the worker says
+    stop_by_ms: int = 0  # it was asked to stop, and is ended at this time even without a report
     stop_timer: Timer | None = None
 
 
 class Job(Struct, gc=False):
-    """A live job. `run_at_ms` is when it is (or became) due; `timer` waits for due or overdue,
-    a running job without one is overdue already.
+    """A live job. `run_at_ms` is when it is or became due. `timer` is its due timer, or its overdue
+    timer while it runs. A running job without a timer is already overdue.
 
-    A row lives through one attempt: a job that comes back from a worker or from the dead gets a new
-    row. So whoever kept the old one (a ready queue, the history) never sees it come to life again.
+    A row lasts for one attempt: a retried or replayed job gets a new row. Code that kept the old
+    row, such as a ready queue or the history, never sees it become live again.
     """
 
     id: int
@@ -85,7 +85,7 @@ class Job(Struct, gc=False):
 
 
 def new_row(job: Job) -> Job:
-    """The same job in a row of its own."""
+    """Return a copy of a job's row. The job must have no timer."""
     assert job.timer is None
     row: Job = job.__copy__()  # type: ignore[attr-defined]  # every Struct has it
     return row

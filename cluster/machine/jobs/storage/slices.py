@@ -1,7 +1,7 @@
-"""Slices: like jobs of a block that began together at one worker, as columns instead of rows.
+"""Slices: jobs of a block that started together on one worker, stored as columns instead of rows.
 
-Mostly they end together, too, in the order of their ids, and never need rows. They get them when
-something happens to one alone, or when somebody looks at it.
+They usually finish together, in id order, and never need rows. Rows are created when one job is
+looked up or handled alone.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from msgspec import Struct
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.jobs.storage.rows import Job
 
-SLICE_JOBS_MIN = 8  # for fewer, the slice costs as much as their rows
-# Among so many times as many, the first and last few are a slice, too: else all that end with them
-# would get rows, and the worker's next batch would be cut in the same place.
+SLICE_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
+# In an assignment of at least this many times SLICE_JOBS_MIN jobs, a short first or last run also
+# becomes a slice. Otherwise all jobs that finish with it would need rows, and the worker's next
+# batch would be split in the same place.
 EDGES_FACTOR = 4
-# The last job of a slice or a block keeps its blob alive, up to PACK_FACTOR times what it needs.
+# The blob of a slice or block is compacted when at most one in PACK_FACTOR of its jobs is left.
 PACK_FACTOR = 8
 
 Ends = Union["array[int]", range]  # a range says that all payloads are of one length
 
 
 class Slice(Struct, gc=False):
-    """All are as `like`, the row of the first, but for id and payload; their ids follow each other.
-    `ends[i]` to `ends[i + 1]` is the payload of the i-th, `skipped` bytes further on than in
-    `payloads`."""
+    """Running jobs with consecutive ids, equal to the first job's row `like` except for id and
+    payload. The payload of job i is `payloads[ends[i] - skipped:ends[i + 1] - skipped]`."""
 
     like: Job
     payloads: bytes
     ends: Ends
     skipped: int
-    left: int  # so many have not ended
-    packed: int  # so many were left when the blob was written
-    shown: list[Job] | None = None  # the rows of all of them, where the leader has taken them
-    ended_first: int = 0  # so many, from the first on, had ended when somebody looked at one
+    left: int  # the number of unfinished jobs
+    packed: int  # the value of `left` when the blob was last compacted
+    shown: list[Job] | None = None  # the rows of all jobs, if the leader had materialised them
+    ended_first: int = 0  # the number of leading jobs that ended while the slice was closed
 
     @property
     def ids(self) -> range:
@@ -48,7 +48,7 @@ class Slice(Struct, gc=False):
 
     @property
     def ids_after(self) -> range:
-        """The ids of all but those that ended first."""
+        """The ids without the leading jobs that ended while the slice was closed."""
         return self.ids[self.ended_first :]
 
     def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
@@ -60,7 +60,7 @@ class Slice(Struct, gc=False):
         return [blob[ends[at] - skipped : ends[at + 1] - skipped] for at in places]
 
     def blob_of(self, ids: Sequence[int]) -> tuple[bytes, Sequence[int]]:
-        """The same payloads end to end, and how long each is."""
+        """Return the concatenated payloads of these jobs and the length of each."""
         if not are_neighbours(ids):
             payloads = [*self.payloads_of(ids)]
             return b"".join(payloads), [*map(len, payloads)]
@@ -69,7 +69,7 @@ class Slice(Struct, gc=False):
         return self.payloads[ends[0] - self.skipped : ends[-1] - self.skipped], lengths_of(ends)
 
     def row(self, job_id: int, state: int) -> Job:
-        """As `rows` for one job."""
+        """Build a new row for one job."""
         like, at = self.like, job_id - self.like.id
         payload = self.payloads[self.ends[at] - self.skipped : self.ends[at + 1] - self.skipped]
         return Job(
@@ -78,28 +78,28 @@ class Slice(Struct, gc=False):
         )  # fmt: skip
 
     def rows(self, ids: Sequence[int], state: int) -> list[Job]:
-        """Rows of these jobs, new ones with each call."""
+        """Build new rows for these jobs."""
         like = self.like
         return rows_like(like, ids, self.payloads_of(ids), state, repeat(like.worker_id))
 
     def holds(self, jobs: Sequence[Job]) -> bool:
-        """Whether these are rows of neighbours in it, and not others of the same jobs."""
+        """Return whether these are the slice's own materialised rows for consecutive jobs."""
         start = jobs[0].id - self.like.id
         return self.shown is not None and all(map(is_, jobs, self.shown[start : start + len(jobs)]))
 
     def rows_left(self, ids: Sequence[int]) -> list[Job]:
-        """The rows that these jobs go on in."""
+        """Return the permanent rows for these running jobs, reusing materialised ones."""
         if self.shown is None:
             return self.rows(ids, RUNNING)
         first = self.like.id
         return [self.shown[job_id - first] for job_id in ids]
 
     def ended(self) -> Slice:
-        """As it is now, for whoever reads later of jobs that leave it."""
+        """Return a copy that stays valid for effects after jobs leave this slice."""
         return Slice(self.like, self.payloads, self.ends, self.skipped, 0, 0)
 
     def pack(self, ids: Sequence[int]) -> None:
-        """Keep nothing alive but what belongs to these, which are left."""
+        """Compact the slice so that it keeps only the payloads and rows of these remaining jobs."""
         places = [job_id - self.like.id for job_id in ids]
         if self.shown is not None:
             rows = self.rows_left(ids)
@@ -114,7 +114,7 @@ class Slice(Struct, gc=False):
 
 
 def are_neighbours(ids: Sequence[int]) -> bool:
-    """Whether each id follows the one before it."""
+    """Return whether the ids are consecutive and ascending."""
     if isinstance(ids, range):
         return True
     count = len(ids)
@@ -122,12 +122,13 @@ def are_neighbours(ids: Sequence[int]) -> bool:
 
 
 def is_edge(ids: Sequence[int], of: Sequence[int]) -> bool:
-    """Whether these are the first or the last of many, see EDGES_FACTOR."""
+    """Return whether `ids` is the first or last run of the large assignment `of`: see
+    EDGES_FACTOR."""
     return len(of) >= EDGES_FACTOR * SLICE_JOBS_MIN and (ids[0] == of[0] or ids[-1] == of[-1])
 
 
 def ends_of(lengths: Sequence[int]) -> Ends:
-    """Where payloads of these lengths end in their blob, from 0 on."""
+    """Return the offsets of payloads with these lengths in their blob, starting with 0."""
     width, count = lengths[0], len(lengths)
     if width and lengths.count(width) == count:
         return range(0, width * count + 1, width)
@@ -141,7 +142,8 @@ def lengths_of(ends: Ends) -> list[int]:
 def packed(
     blob: bytes, ends: Ends, runs: Iterable[tuple[int, int]], skipped: int = 0
 ) -> tuple[bytes, Ends]:
-    """Blob and ends with the payloads in these runs of places; all others count as empty."""
+    """Return a blob and offsets with only the payloads in these index ranges. All others become
+    empty."""
     lengths, pieces = [0] * (len(ends) - 1), list[bytes]()
     for start, end in runs:
         pieces.append(blob[ends[start] - skipped : ends[end] - skipped])
@@ -150,8 +152,8 @@ def packed(
 
 
 def cut(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:
-    """The payloads between these ends."""
-    if isinstance(ends, range) and len(ends) > 2:  # of one length: a quarter of the time
+    """Split a blob into the payloads between these offsets."""
+    if isinstance(ends, range) and len(ends) > 2:  # equal lengths: four times faster
         lengths = struct.Struct(f"{ends.step}s" * (len(ends) - 1))
         return lengths.unpack_from(blob, ends.start - skipped)
     return [blob[start - skipped : end - skipped] for start, end in pairwise(ends)]
@@ -164,7 +166,7 @@ def rows_like(
     state: int,
     worker_ids: Iterable[int],
 ) -> list[Job]:
-    """A row for each id, without an `extra`."""
+    """Build a row for each id from the template row `like`, without an `extra`."""
     return list(
         map(
             Job,

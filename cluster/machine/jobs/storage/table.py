@@ -1,6 +1,6 @@
-"""All live jobs, by id. Who holds them: rows, and blocks of those that nobody has touched.
+"""The table of all live jobs, which presents rows, slices and blocks as one mapping by id.
 
-Iterating goes through the rows in the order in which they came, then through the blocks.
+Iteration yields the rows first and then the jobs in blocks.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from cluster.machine.jobs.storage.slices import Slice
 
 
 class JobTable(Mapping[int, Job]):
-    """As a mapping it shows any job; a job of a block as a row that is only to be read.
+    """A mapping from id to live job. For a job in a block it returns a temporary read-only row.
 
-    `rows` came as rows, their ids grow. `apart` came out of a block, or were dead once: these stand
-    in no order. `in_blocks` counts the rest.
+    `rows` has the jobs that were created as rows, in ascending id order. `apart` has the jobs that
+    left a block or were replayed, in no order. `in_blocks` counts the rest.
     """
 
     __slots__ = ("apart", "blocks", "in_blocks", "rows")
@@ -58,7 +58,7 @@ class JobTable(Mapping[int, Job]):
         return block.look(job_id)
 
     def row(self, job_id: int) -> Job | None:
-        """The row of a job that has one of its own."""
+        """Return a job's own row, or None if the job is in a block or is not live."""
         page = self.apart.pages.get(job_id >> PAGE_BITS)
         if page is not None and job_id in page:
             job = page[job_id]
@@ -69,12 +69,12 @@ class JobTable(Mapping[int, Job]):
         return row
 
     def find(self, job_id: int) -> Job | Block | None:
-        """Its row, or the block that it is in."""
+        """Return a job's row or the block that contains it, or None."""
         row = self.rows.page_of(job_id).get(job_id)
         return row or self.block_of(job_id) or self.row(job_id)
 
     def row_of_each(self, job_ids: Sequence[int]) -> list[Job | None]:
-        """As `row`; neighbours cost no call each."""
+        """Return `row` for each id, with a fast path for ids in one page."""
         if not job_ids or min(job_ids) >> PAGE_BITS != max(job_ids) >> PAGE_BITS:
             return [*map(self.row, job_ids)]
         found = [*map(self.rows.page_of(job_ids[0]).get, job_ids)]
@@ -90,12 +90,12 @@ class JobTable(Mapping[int, Job]):
         return [job for job in self.row_of_each([*job_ids]) if job is not None]
 
     def home_of(self, job_id: int) -> Pages:
-        """Where the row is, if the job has one."""
+        """Return the part of the table, `rows` or `apart`, that holds the job's row."""
         return self.rows if job_id in self.rows.page_of(job_id) else self.apart
 
     def all_run_at(self, worker_id: int, jobs: Sequence[Job]) -> bool:
-        """Whether all of these rows are still live and run at this worker. May be False although
-        they do, for jobs that never were in a block, or that are no neighbours."""
+        """Return whether all these rows are live and running on this worker. It may wrongly return
+        False for jobs that were never in a block or are not neighbours."""
         count = len(jobs)
         if [job.state for job in jobs].count(RUNNING) < count or [
             job.worker_id for job in jobs
@@ -134,7 +134,8 @@ class JobTable(Mapping[int, Job]):
         return True
 
     def is_free(self, job_ids: range) -> bool:
-        """Whether a block may have these ids: none lives, and no other block reaches there."""
+        """Return whether a new block may use these ids: none is live, and no block overlaps
+        them."""
         at = self.blocks.bisect_left(job_ids.stop)
         if at and self.blocks.peekitem(at - 1)[1].end > job_ids.start:
             return False
@@ -143,7 +144,7 @@ class JobTable(Mapping[int, Job]):
     # -- changing --------------------------------------------------------------------------------
 
     def add(self, job: Job) -> None:
-        """A new job; its id is above all others."""
+        """Add a new job, whose id must be higher than all others."""
         self.rows.put(job)
 
     def add_block(self, block: Block) -> None:
@@ -151,16 +152,16 @@ class JobTable(Mapping[int, Job]):
         self.in_blocks += block.live
 
     def put_apart(self, job: Job) -> None:
-        """A job lives again."""
+        """Add the row of a replayed or restored job."""
         self.apart.put(job)
 
     def replace(self, job: Job) -> None:
-        """Put the same job into another row."""
+        """Replace a job's row with a new one."""
         self.home_of(job.id).put(job)
 
     def take_out(self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None) -> None:
-        """These jobs just left the block, or without `rows` the table; one that is empty now goes.
-        Whoever calls this sees to the block's timer."""
+        """Move jobs that have left a block into `apart`, or out of the table if `rows` is None. An
+        empty block is removed, and the caller must release its timer."""
         self.in_blocks -= len(ids)
         if not block.live:
             del self.blocks[block.id]
@@ -174,7 +175,8 @@ class JobTable(Mapping[int, Job]):
             self.rows.drop((job_id,))
 
     def clear_slowly(self) -> None:
-        """Piece by piece: a million jobs freed at once would hold up every thread."""
+        """Empty the table gradually, because freeing a million jobs at once would block every
+        thread."""
         self.rows.clear_slowly()
         self.apart.clear_slowly()
         while self.blocks:
