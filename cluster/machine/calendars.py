@@ -128,7 +128,7 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
     def check(self) -> None:
         for name, row in self.items():
             assert self.days[name] == set(row.days), f"calendar {name}: wrong days"
-        assert self.days.keys() == self.keys(), "days of a calendar that is gone"
+        assert self.days.keys() == self.keys(), "the days of a deleted calendar remain"
 
 
 @reduces(PutCalendar)

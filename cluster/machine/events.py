@@ -122,8 +122,8 @@ class Events(Rows[str, Event]):
 
     def check(self) -> None:
         kept = sum(len(row.payload) for row in self.by_name.values())
-        assert kept == self._bytes.total, "kept events have another size"
-        assert len(self.by_name) == self._names.total, "another number of events is kept"
+        assert kept == self._bytes.total, "the size of kept events is wrong"
+        assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
 
 
 NOUN = Noun(

@@ -65,7 +65,7 @@ def _check_job(state: State, job: Job) -> None:
         assert job.attempt > 0, f"{name}: running without an attempt"
         worker = state.tables.workers.get(job.worker_id)
         assert worker is not None, f"{name}: runs on a worker that is gone"
-        assert worker.running.get(job.id) == job.attempt, f"{name}: its worker does not know it"
+        assert worker.running.get(job.id) == job.attempt, f"{name}: missing from its worker's list"
     assert job.failures <= job.attempt, f"{name}: more failures than attempts"
 
 
@@ -74,9 +74,9 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
     if job.state == lifecycle.RUNNING:
         assert extra.expire_timer is None, f"{name}: was started and may still expire"
         if extra.deadline_ms and extra.deadline_timer is None:
-            assert job.timer is None, f"{name}: its deadline passed and nobody will find it"
+            assert job.timer is None, f"{name}: past its deadline but not overdue"
     elif extra.deadline_ms:
-        assert extra.deadline_timer is not None, f"{name}: outlives its deadline"
+        assert extra.deadline_timer is not None, f"{name}: has no deadline timer"
     if extra.expire_timer is not None:
         assert extra.expire_timer.due_ms == extra.expires_at_ms, f"{name}: wrong expiry"
     elif extra.expires_at_ms:
@@ -84,9 +84,9 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
     if extra.deadline_timer is not None:
         assert extra.deadline_timer.due_ms == extra.deadline_ms, f"{name}: wrong deadline"
     if extra.stop_by_ms:
-        assert job.state == lifecycle.RUNNING, f"{name}: stops and does not run"
-        assert extra.stop_timer is not None, f"{name}: may stop whenever it likes"
-        assert extra.stop_timer.due_ms == extra.stop_by_ms, f"{name}: stops at another time"
+        assert job.state == lifecycle.RUNNING, f"{name}: stopping but not running"
+        assert extra.stop_timer is not None, f"{name}: has no stop timer"
+        assert extra.stop_timer.due_ms == extra.stop_by_ms, f"{name}: wrong stop timer"
     if extra.unique_key:
         held = state.tables.uniques.get(extra.unique_key)
         assert held is not None, f"{name}: lost its unique key"
@@ -95,7 +95,7 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
 
 def _check_order(state: State) -> None:
     jobs = state.tables.jobs
-    assert list(jobs.rows) == sorted(jobs.rows), "jobs stand out of order and are not known to"
+    assert list(jobs.rows) == sorted(jobs.rows), "job rows are not in id order"
     assert len(set(jobs)) == len(jobs), "a job is there twice"
 
 
@@ -107,7 +107,7 @@ def _check_slices(jobs: JobTable) -> None:
     for some in slices.values():
         name = f"slice {some.like.id}"
         assert some.left == counts[id(some)], f"{name}: counts {some.left}"
-        assert some.left > some.packed // PACK_FACTOR, f"{name}: holds many that are gone"
+        assert some.left > some.packed // PACK_FACTOR, f"{name}: was not compacted"
 
 
 def _check_blocks(state: State) -> None:
@@ -117,7 +117,7 @@ def _check_blocks(state: State) -> None:
         assert end <= block.id == block_id < block.end <= state.next_job_id, f"{name}: wrong ids"
         end = block.end
         assert block.live == len(list(block.ids())) > 0, f"{name}: counts {block.live}"
-        assert block.live > block.packed // PACK_FACTOR, f"{name}: holds many that are gone"
+        assert block.live > block.packed // PACK_FACTOR, f"{name}: was not compacted"
         assert block.ends[0] == 0 and block.ends[-1] == len(block.payloads), f"{name}: payloads"
         if block.state == lifecycle.SCHEDULED:
             assert block.timer is not None, f"{name}: waits without a timer"
@@ -129,7 +129,7 @@ def _check_blocks(state: State) -> None:
         if block.extra is not None:
             _check_extra(state, block.look(next(block.ids())), block.extra)
         for row in (block.shown or {}).values():
-            assert block.holds(row.id) and row.state in PENDING, f"{name}: shows a stranger"
+            assert block.holds(row.id) and row.state in PENDING, f"{name}: has a stale row"
     assert jobs.in_blocks == sum(block.live for block in jobs.blocks.values()), "jobs in blocks"
 
 
@@ -143,7 +143,7 @@ def _check_turns(state: State) -> None:
     stopping = tables.stopping.by_job
     for row in tables.turns.rows():
         is_kept = any(row.job_id in jobs for jobs in (tables.jobs, tables.dead, stopping))
-        assert is_kept, f"job {row.job_id} is gone, and the locks that it needs are not"
+        assert is_kept, f"job {row.job_id} is gone, but its lock wait entry remains"
         job, owner = tables.jobs.get(row.job_id), f"job {row.job_id}"
         runs = row.job_id in stopping or (job is not None and job.state == lifecycle.RUNNING)
         if not runs:
@@ -166,12 +166,12 @@ def _check_counts(state: State) -> None:
     counts += Counter((job.kind.spec.queue, lifecycle.RUNNING) for job in stopping)
     for spec, row in tables.specs.items():
         assert row.jobs == specs[id(row)] > 0, f"spec {spec.name}: counts {row.jobs}"
-        assert row.queue is tables.queues[spec.queue], f"spec {spec.name}: queue of its own"
+        assert row.queue is tables.queues[spec.queue], f"spec {spec.name}: wrong queue row"
     assert len(specs) == len(tables.specs), "a live job points at a forgotten spec"
     per_queue = Counter(spec.queue for spec in tables.specs)
     if tables.idle_queues is not None:
         idle = {name for name, queue in tables.queues.items() if not queue.specs}
-        assert tables.idle_queues.keys() == idle, "another queue is idle than is known"
+        assert tables.idle_queues.keys() == idle, "the index of idle queues is wrong"
     for queue in tables.queues.values():
         name = queue.name
         assert queue.specs == per_queue[name], f"queue {name}: specs"
@@ -187,13 +187,13 @@ def _check_names(state: State) -> None:
     tables = state.tables
     counted = tables.tenants_running
     tables.count_tenants()
-    assert counted == tables.tenants_running, "other jobs of tenants run than are counted"
+    assert counted == tables.tenants_running, "the running counts of tenants are wrong"
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
     running = [job for job in tables.jobs.values() if job.state == lifecycle.RUNNING] + stopping
     held = Counter(subject for job in running for subject, _ in tables.job_keys.asks(job.id))
-    assert held == tables.job_keys.running, "other jobs run with keys than are counted"
+    assert held == tables.job_keys.running, "the running counts of keys are wrong"
     taken = booked((job.worker_id, tables.job_keys.wants(job.id)) for job in running)
-    assert taken == tables.job_keys.bookings, "other resources are taken than are booked"
+    assert taken == tables.job_keys.bookings, "the reserved worker resources are wrong"
     specs = Counter(spec.name for spec in tables.specs)
     by_name = Counter(job.kind.spec.name for job in running)
     assert specs == {name: row.specs for name, row in tables.task_names.items()}, "task names"
@@ -205,8 +205,8 @@ def _check_totals(state: State) -> None:
     """Check the totals against the tables. `quorate drill` relies on them to verify a restore."""
     totals = state.totals
     ended = totals.completed + totals.failed + totals.cancelled + totals.skipped
-    assert len(state.tables.jobs) == totals.submitted + totals.revived - ended, "a job is astray"
-    assert len(state.tables.dead) <= totals.failed - totals.revived, "more dead letters than deaths"
+    assert len(state.tables.jobs) == totals.submitted + totals.revived - ended, "wrong job totals"
+    assert len(state.tables.dead) <= totals.failed - totals.revived, "too many dead letters"
 
 
 def _check_holders(state: State) -> None:
@@ -222,7 +222,9 @@ def _check_holders(state: State) -> None:
         assert job_id not in jobs, f"job {job_id}: dead and live"
     for row in state.tables.stopping.by_job.values():
         worker_id = row.letter.job.worker_id
-        assert worker_id in state.tables.workers, f"job {row.letter.job.id}: stops nowhere"
+        assert worker_id in state.tables.workers, (
+            f"job {row.letter.job.id}: stopping on an unknown worker"
+        )
 
 
 def _check_notes(state: State) -> None:
@@ -230,7 +232,7 @@ def _check_notes(state: State) -> None:
     gone = [i for i in state.tables.job_notes.by_job if i not in jobs and i not in dead]
     assert not gone, f"jobs {gone} are gone, and their notes are not"
     gone = [i for i in state.tables.spending if i not in jobs and i not in dead]
-    assert not gone, f"jobs {gone} are gone, and what they have paid is not"
+    assert not gone, f"jobs {gone} are gone, but their costs remain"
 
 
 def _check_keys(state: State) -> None:

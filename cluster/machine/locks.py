@@ -226,12 +226,12 @@ class Locks(Rows[str, Lock]):
         wanted: dict[str, dict[str, None]] = {}
         for row in self.by_name.values():
             owners = [*(each.owner for each in row.holders), *(each.owner for each in row.queue)]
-            assert len(set(owners)) == len(owners), f"lock {row.name}: somebody waits twice"
+            assert len(set(owners)) == len(owners), f"lock {row.name}: an owner is listed twice"
             assert row.holders or row.size > 1, f"lock {row.name}: nobody has it"
             assert not row.queue or row.free <= 0, f"lock {row.name}: is free and waited for"
             for each in row.queue:
                 wanted.setdefault(each.owner, {})[row.name] = None
-        assert wanted == self._wanted, "owners wait for other locks than is known"
+        assert wanted == self._wanted, "the index of lock waiters is wrong"
 
 
 def _new_token(state: State) -> int:

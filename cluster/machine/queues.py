@@ -142,13 +142,13 @@ class Controls(Rows[tuple[str, str], Control]):
         for kind, paused in (("queue", self.paused_queues), ("task", self.paused_tasks)):
             rows = [row for row in self._rows.values() if row.kind == kind]
             assert {row.name for row in rows if row.paused_ms} == paused, (
-                f"{kind}s paused otherwise"
+                f"{kind}s: the index of pauses is wrong"
             )
             named = self.queues if kind == "queue" else self.tasks
             assert kind == "queue" or self.paused_own == {n for n in paused if OF_TENANT in n}
-            assert {row.name: row for row in rows} == named, f"other {kind}s have settings"
+            assert {row.name: row for row in rows} == named, f"the index of {kind}s is wrong"
         assert not any(row.says_nothing for row in self._rows.values()), (
-            "a control that says nothing"
+            "an empty control is stored"
         )
 
 

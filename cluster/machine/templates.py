@@ -170,14 +170,14 @@ class Templates(NamedRows[Template]):
             )  # fmt: skip
 
     def check(self) -> None:
-        assert self.bytes.total == sum(row.size for row in self.rows()), "templates of another size"
+        assert self.bytes.total == sum(row.size for row in self.rows()), "wrong size of templates"
         assert [*self.shared] == sorted(row.name for row in self.rows() if row.shared), (
-            "shared ones"
+            "the index of shared templates is wrong"
         )
         for row in self.rows():
             numbers = {each.number for each in row.versions}
-            assert {*row.tags.values()} <= numbers, "a tag of a version that is gone"
-            assert row.active in {0, *numbers}, "a version is used that is gone"
+            assert {*row.tags.values()} <= numbers, "a tag refers to a deleted version"
+            assert row.active in {0, *numbers}, "the active version was deleted"
 
 
 def _weight(rows: Sequence[Template]) -> int:

@@ -62,7 +62,7 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
             assert await second.wait() == 1
             assert (
                 f"cannot start on {second.data}: the data is at feature level {HIGHEST_LEVEL}, "
-                f"this release knows levels up to {BASE_LEVEL}" in second.log_text()
+                f"but this release knows levels up to {BASE_LEVEL}" in second.log_text()
             )
             install(second, NODE)
             await second.start()

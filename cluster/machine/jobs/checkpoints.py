@@ -120,7 +120,7 @@ class Checkpoints:
     def check(self) -> None:
         assert self.usage.total == sum(map(len, self.states.values())), "bytes of checkpoints"
         assert all(self.states.values()), "an empty checkpoint"
-        assert self.states.keys() == self._attempts.keys(), "checkpoints of no attempt"
+        assert self.states.keys() == self._attempts.keys(), "a checkpoint has no attempt"
 
 
 @reduces(SaveCheckpoints)

@@ -182,7 +182,7 @@ class JobNotes:
         """Do nothing, because notes have no timestamps."""
 
     def check(self) -> None:
-        assert all(self.by_job.values()), "notes that say nothing"
+        assert all(self.by_job.values()), "empty notes are stored"
 
 
 class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):

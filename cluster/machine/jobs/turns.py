@@ -131,10 +131,10 @@ class Turns:
     def check(self) -> None:
         standing = sum(len(row.wants) for row in self.by_job.values() if row.place)
         lines = [line for lines in self._lines.values() for line in lines.values()]
-        assert standing == sum(map(len, lines)), "jobs stand in other lines than is known"
+        assert standing == sum(map(len, lines)), "the lock wait queues are wrong"
         for line in lines:
             places = [self.by_job[job_id].place for job_id in line]
-            assert places == sorted(places), "a line is out of order"
+            assert places == sorted(places), "a lock wait queue is out of order"
 
 
 def _unsplit(lane: Lane) -> Lane:

@@ -139,11 +139,11 @@ class Breakers(Rows[Subject, Breaker]):
 
     def check(self) -> None:
         rows = self._rows.values()
-        assert self.open == {row.subject: row for row in rows if row.opened_ms}, "open otherwise"
+        assert self.open == {row.subject: row for row in rows if row.opened_ms}, "wrong open index"
         tries = sorted((row.probe_id, row.subject) for row in rows if row.probe_id)
         indexed = sorted((job_id, each) for job_id, some in self.probes.items() for each in some)
-        assert tries == indexed, "others try"
-        assert all(row.in_a_row or row.opened_ms for row in rows), "a breaker that counts nothing"
+        assert tries == indexed, "the index of probes is wrong"
+        assert all(row.in_a_row or row.opened_ms for row in rows), "an empty breaker is stored"
 
 
 def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:

@@ -185,7 +185,7 @@ class Starts:
             )
 
     def check(self) -> None:
-        assert all(debt.free_ns > 0 for debt in self._debts.values()), "starts before time began"
+        assert all(debt.free_ns > 0 for debt in self._debts.values()), "a rate limiter has no time"
 
 
 NOUN = Noun(name="start", level=SHARING, tables=(Starts,))

@@ -312,18 +312,18 @@ class Limits(Rows[Subject, Limit]):
         return {"queue": self.queues, "task": self.tasks, "tenant": self.tenants}
 
     def check(self) -> None:
-        assert not any(row.says_nothing for row in self._rows.values()), "a limit of nothing"
+        assert not any(row.says_nothing for row in self._rows.values()), "an empty limit"
         assert self.breakers == sum(row.breaker > 0 for row in self._rows.values()), "breakers"
         assert self.odd_keys == sum(row.is_odd_key for row in self._rows.values()), "odd keys"
         each = {row.name: row for row in self._rows.values() if row.kind == "key" and not row.value}
-        assert each == self._each, "something else is said of all values"
+        assert each == self._each, "the index of limits for all values is wrong"
         names = Counter(row.name for row in self._rows.values() if row.kind == "key")
-        assert names == self.keys, "other keys are limited"
+        assert names == self.keys, "the index of limited keys is wrong"
         assert self.own_tasks == {r.name: r for r in self._rows.values() if r.is_own_task}, "own"
-        assert self.most == {name: self._most_of(name) for name in names}, "others may run"
+        assert self.most == {name: self._most_of(name) for name in names}, "wrong key maxima"
         for kind, named in self._named().items():
             rows = {row.name: row for row in self._rows.values() if row.kind == kind}
-            assert rows == named, f"{kind}s are limited otherwise"
+            assert rows == named, f"{kind}s: the index of limits is wrong"
 
 
 @reduces(SetLimit)

@@ -7,7 +7,7 @@ handles the jobs of a removed worker.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,6 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import SomeQueues
 from cluster.machine.results import DONE, Registered, Rejected, Result
-from cluster.machine.workers.labels import WorkerLabels
 from cluster.machine.workers.pools import PastPools
 from cluster.machine.workers.rates import Rate, rate_of
 
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 Offer = tuple[tuple[str, ...], tuple[str, ...]]
+LABEL_NAMES_MAX = 1_000  # indexed label names, which users choose freely
 
 
 class WorkerRow(Struct, gc=False):
@@ -161,6 +161,49 @@ class Workforce:
         )
 
     __hash__ = None  # type: ignore[assignment]
+
+
+class WorkerLabels:
+    """Indexes workers by label. A label is indexed only from its first lookup on."""
+
+    def __init__(self, workers: Mapping[int, WorkerRow]) -> None:
+        self._workers = workers
+        self._named: dict[str, dict[str, dict[int, None]]] = {}  # name, value, worker
+
+    def values(self, name: str) -> Mapping[str, Collection[int]]:
+        """Map each value of this label to the ids of the workers that have it."""
+        values = self._named.get(name)
+        if values is None:
+            if len(self._named) >= LABEL_NAMES_MAX:
+                del self._named[next(iter(self._named))]
+            values = self._named[name] = {}
+            for row in self._workers.values():
+                if (value := row.spec.labels.get(name)) is not None:
+                    values.setdefault(value, {})[row.id] = None
+        return values
+
+    def with_all(self, labels: Iterable[tuple[str, str]]) -> Collection[int] | None:
+        """Return a superset of the workers that have all these labels, or None if no label is
+        given."""
+        sets = [self.values(name).get(value, ()) for name, value in labels]
+        return min(sets, key=len, default=None)
+
+    def add(self, row: WorkerRow) -> None:
+        for name, values in self._named.items():
+            if (value := row.spec.labels.get(name)) is not None:
+                values.setdefault(value, {})[row.id] = None
+
+    def remove(self, row: WorkerRow) -> None:
+        for name, values in self._named.items():
+            if (value := row.spec.labels.get(name)) is not None:
+                del values[value][row.id]
+                if not values[value]:
+                    del values[value]
+
+    def check(self) -> None:
+        rebuilt = WorkerLabels(self._workers)
+        for name, values in self._named.items():
+            assert values == rebuilt.values(name), f"the index of label {name} is wrong"
 
 
 class Workers(dict[int, WorkerRow]):

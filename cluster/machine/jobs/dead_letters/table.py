@@ -172,7 +172,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             assert job.timer is None, f"job {job_id}: dead with a timer"
             queue = job.kind.spec.queue
             assert job_id in self.by_queue[queue], f"dead letter {job_id}: not in {queue}"
-        assert sum(map(len, self.by_queue.values())) == len(self), "dead letters of no queue"
+        assert sum(map(len, self.by_queue.values())) == len(self), "the queue index is wrong"
         assert all(self.by_queue.values()), "a queue without dead letters is kept"
 
 

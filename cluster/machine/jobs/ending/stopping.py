@@ -136,10 +136,10 @@ class StoppingJobs:
     def check(self) -> None:
         jobs = [row.letter.job for row in self.by_job.values()]
         at = {(worker_id, i) for worker_id, ids in self._by_worker.items() for i in ids}
-        assert at == {(job.worker_id, job.id) for job in jobs}, "others stop at workers"
-        assert all(job.state == lifecycle.CANCELLED for job in jobs), "stops and is not cancelled"
+        assert at == {(job.worker_id, job.id) for job in jobs}, "wrong index by worker"
+        assert all(job.state == lifecycle.CANCELLED for job in jobs), "a job is not cancelled"
         flows = Counter(row.workflow_id for row in self.by_job.values() if row.workflow_id)
-        assert flows == self._by_workflow, "steps of other workflows stop"
+        assert flows == self._by_workflow, "the index by workflow is wrong"
 
 
 def _weight(rows: Sequence[Stopping]) -> int:

@@ -396,13 +396,13 @@ class JobKeys:
 
     def check(self) -> None:
         rows: list[KeyRow] = [*self._sets.values(), *self._places()]
-        assert sum(row.jobs for row in rows) == len(self.jobs), "keys of nobody"
-        assert all(row.jobs for row in self._sets.values()), "sets that are kept for nobody"
-        assert all(at == row.keys.at for at, row in self._sets.items()), "sets that stand elsewhere"
+        assert sum(row.jobs for row in rows) == len(self.jobs), "the job counts of keys are wrong"
+        assert all(row.jobs for row in self._sets.values()), "an unused key set remains"
+        assert all(at == row.keys.at for at, row in self._sets.items()), "a key set is misfiled"
         placed = sum(row.wants is not None for row in self._sets.values())
-        assert placed == self.placed, "others want something of workers"
+        assert placed == self.placed, "the count of sets with requirements is wrong"
         assert all(self._values.values()), "names without values"
-        assert all(p.jobs or p.sets for p in self._places()), "values that are kept for nobody"
+        assert all(p.jobs or p.sets for p in self._places()), "an unused key value remains"
         sets = Counter(place.subject for row in self._sets.values() for place in row.places)
         assert sets == {p.subject: p.sets for p in self._places() if p.sets}, "places"
-        assert all(place.running >= 0 for place in self._places()), "more ended than began"
+        assert all(place.running >= 0 for place in self._places()), "negative running count"

@@ -93,10 +93,10 @@ class DependentTable(Rows[int, Dependents]):
 
     def check(self) -> None:
         for row in self._rows.values():
-            assert row.open, f"jobs from {row.first} on wait for nobody"
+            assert row.open, f"jobs from {row.first} on have no dependency"
             for job_id in row.open:
                 assert row.watcher in self._watched.of(job_id), (
-                    f"jobs from {row.first} on would not hear of the end of job {job_id}"
+                    f"jobs from {row.first} on do not watch job {job_id}"
                 )
 
 
