@@ -1,4 +1,4 @@
-"""/v1/audit: who changed what, and when."""
+"""/v1/audit: the audit log, which records who changed what, and when."""
 
 from __future__ import annotations
 
@@ -25,10 +25,11 @@ routes = Routes("access")
 
 
 class AuditEntryAnswer(Struct):
-    """`digest` is the SHA-256 of four lines: the bytes of the digest before it, the JSON array
-    [number, at_ms, by, action, target] without blanks, `before`, `after`. `number` and `digest` are
-    null for a key of a tenant, which sees no others' entries. `definition`: what was deleted or
-    replaced of a schedule or calendar, as it can be stored again; no digest covers it."""
+    """One entry of the audit log. `digest` is the SHA-256 of four lines: the bytes of the previous
+    digest, the JSON array [number, at_ms, by, action, target] without spaces, `before`, and
+    `after`. `number` and `digest` are null for a tenant's key, which cannot see other tenants'
+    entries. `definition` is the deleted or replaced schedule or calendar, in a form that can be
+    stored again. The digest does not cover it."""
 
     number: int | None
     at: Time | None
@@ -43,8 +44,8 @@ class AuditEntryAnswer(Struct):
 
 
 class AuditQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
-    """`tenant`: only what its people changed, `default`: people of none. Of each its newest changes
-    are kept, also where those of others have filled the trail."""
+    """`tenant` selects the changes made with that tenant's keys; `default` selects keys without a
+    tenant. Each tenant's newest changes are kept even if other tenants have filled the log."""
 
     tenant: str = ""
 
@@ -72,13 +73,17 @@ def _shown(services: Services, entry: Entry, *, in_chain: bool = True) -> AuditE
 
 @routes.add("GET", "/v1/audit", "Show who changed what, newest first", need=OPERATE_TENANT)
 async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
-    """The newest 10,000 changes, from when access control was switched on. A key of a tenant sees
-    those among them that were made by its people or to its things."""
+    """The log holds the newest 10,000 changes since access control was enabled. A tenant's key sees
+    only the changes made with that tenant's keys or to that tenant's resources."""
     limit, cursor = call.query.limit, call.query.cursor
     asked = call.query.tenant
     if tenant := WHO.get().tenant:
         if asked not in ("", tenant):
-            raise ProblemError("forbidden", f"this key is of {tenant}, and sees nothing of others")
+            raise ProblemError(
+                "forbidden",
+                f"this key belongs to the tenant {tenant} and cannot read the entries of "
+                "other tenants",
+            )
         own, next_cursor = await own_page(call.services, tenant, limit, cursor)
         return AuditAnswer(
             [_shown(call.services, entry, in_chain=False) for entry in own], next_cursor

@@ -1,7 +1,7 @@
-"""Says of jobs and schedules who made them.
+"""Records who created a job or a schedule.
 
-It travels as one more tag of theirs, which no user can write. So it is kept wherever they go, jobs
-of one maker stay alike, and where nobody is asked for a key it costs nothing.
+The creator is stored as an extra tag that users cannot write. It is therefore kept wherever the job
+goes, jobs from one creator still share a spec, and it costs nothing without access control.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from cluster.machine.model import JobSpec
 
 
 def maker_tag() -> tuple[str, ...]:
-    """Of who asks now."""
+    """Returns the creator tag of the current caller, or no tag if the caller is anonymous."""
     label = WHO.get().label
     return (MARK + label,) if label else ()
 
 
 def made_now(spec: JobSpec) -> JobSpec:
-    """The same spec for something new."""
+    """Returns the spec with the current caller as its creator."""
     return replace(spec, tags=split_tags(spec)[0] + maker_tag())
 
 
 def made_as(spec: JobSpec, before: JobSpec) -> JobSpec:
-    """A new definition of something that was made before: it has the same maker."""
+    """Returns the spec with the creator of `before`, the definition that it replaces."""
     maker = split_tags(before)[1]
     return replace(spec, tags=split_tags(spec)[0] + (() if maker is None else (MARK + maker,)))

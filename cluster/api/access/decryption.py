@@ -1,8 +1,8 @@
-"""Opens what is encrypted in answers, for those who may see it.
+"""Decrypts the encrypted values in a response for callers who may see them.
 
-Works on the finished answer, whatever route it is of, as `redaction` does. What the key may not see
-was taken out before, and what belongs to another tenant stays encrypted. What is no JSON is not for
-people: nodes give each other pieces of history as they are stored, under a seal.
+Like `redaction`, this works on the finished response of any route. Redaction runs first, and other
+tenants' values stay encrypted. Only JSON is decrypted, because nodes exchange chunks of history in
+their stored form.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 
 JSON = "application/json"
-AT_ONCE_BYTES = 64 << 10  # larger answers are read in a thread
+AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
 
 
 def plain(services: Services, payload: bytes) -> bytes:
-    """A payload as it was given, for who has to look into it. Raises KeyMissing."""
+    """Returns the decrypted payload, for code that must inspect it. Raises KeyMissing."""
     data_keys = services.data_keys
     return data_keys.opened(payload, WHO.get().tenant) if data_keys.is_on else payload
 
 
 def plain_text(services: Services, text: str) -> str:
-    """The same for an error."""
+    """Returns the decrypted form of a text, such as an error message."""
     data_keys = services.data_keys
     return data_keys.opened_text(text, WHO.get().tenant) if data_keys.is_on else text
 
 
 class Decryption:
-    """The middleware."""
+    """The middleware that decrypts JSON responses."""
 
     def __init__(self, data_keys: DataKeys) -> None:
         self._data_keys = data_keys

@@ -1,4 +1,4 @@
-"""Encrypted payloads of a tenant, and the end of a tenant."""
+"""Routes that enable payload encryption for a tenant and that delete a tenant."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest
 
 routes = Routes("access", {"name": TenantName})
 
-NAMED_MAX = 20  # of what is in the way of an end
+NAMED_MAX = 20  # The most queues or schedules that the error for a blocked deletion names.
 
 
 @routes.add(
     "PUT",
     "/v1/tenants/{name}/encryption",
-    "Encrypt what a tenant's jobs are given, return and write from now on",
+    "Encrypt the payloads, outputs and logs of a tenant's jobs from now on",
     need=ADMIN,
     problems=("encryption_unavailable", "feature_level", "conflict"),
 )
 async def put_encryption(call: Call[EncryptionRequest, Query]) -> EncryptionAnswer:
-    """With a key that only `encryption_key_file` of the nodes can open. Once that has a new line
-    for the tenant above the old one, asking again goes over to it."""
+    """The tenant's data key is itself encrypted with a key from the nodes' `encryption_key_file`.
+    To rotate that key, add a new line for the tenant above the old line and repeat this request."""
     services, name, enabled = call.services, call.path("name"), call.body.enabled
     require_level(services.raft.feature_level, SHARING, "encrypted payloads need")
     row = access_views.payload_keys(services.raft.state).find(name)
@@ -68,13 +68,14 @@ def _left_plain(services: Services) -> list[str]:
 
 
 def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
-    """The tenant's data key, a new one if it has none, under its newest key."""
+    """Returns the tenant's data key, encrypted with the tenant's newest key from the key file.
+    Creates the data key if there is none."""
     wrapping: Encryption = services.data_keys.wrapping(tenant)
     if not wrapping.is_on:
         raise ProblemError(
             "encryption_unavailable",
-            f"the nodes have no key for {tenant}: add the line `{tenant}=KEY` to the file that is "
-            "their encryption_key_file, with what `openssl rand -hex 32` prints as KEY",
+            f"the nodes have no key for {tenant}: add the line `{tenant}=KEY` to their "
+            "encryption_key_file, where KEY is the output of `openssl rand -hex 32`",
         )
     if box and wrapping.is_newest(box):
         return box
@@ -86,7 +87,8 @@ def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
 
 
 async def _workflows(services: Services, tenant: str) -> int:
-    """How many go on: one may have no job now, as it waits for an event."""
+    """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
+    job."""
     prefix, count = prefix_of(tenant), 0
     slices = Slices(services.clock)
     for view in workflow_views.workflows(services.raft.state, 0, "", ""):
@@ -97,7 +99,8 @@ async def _workflows(services: Services, tenant: str) -> int:
 
 
 def _queues(services: Services, tenant: str) -> str:
-    """Where its jobs are: after its key was destroyed, no list may show them."""
+    """Names the tenant's queues that have jobs. Job lists may not show these jobs once the tenant's
+    key has been destroyed."""
     prefix = prefix_of(tenant)
     return _named(
         sorted(
@@ -121,13 +124,14 @@ def _named(names: Iterable[str]) -> str:
 
 
 async def _forget_dead(services: Services, tenant: str) -> None:
-    """A later tenant of this name could read its dead letters, and run them again."""
+    """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
+    replay them."""
     own, slices = SomeQueues(beginnings=(prefix_of(tenant),)), Slices(services.clock)
     found: list[int] = []
     for part in views.failures(services.raft.state, JobFilter(queues=own)):
         found += [each.id for each in part]
         await slices.step()
-    signer = SIGNER.set("")  # the audit trail says that the tenant was deleted
+    signer = SIGNER.set("")  # The audit log already records the tenant's deletion.
     await propose_in_parts(services, PurgeDead, found)
     SIGNER.reset(signer)
 
@@ -135,27 +139,28 @@ async def _forget_dead(services: Services, tenant: str) -> None:
 @routes.add(
     "DELETE",
     "/v1/tenants/{name}",
-    "Delete a tenant: its keys, quotas, secrets, settings and dead letters, and what opens its"
-    " payloads",
+    "Delete a tenant with its API keys, quotas, secrets, settings, dead letters and data key",
     need=ADMIN,
     problems=("validation", "conflict", "feature_level"),
 )
 async def delete_tenant(call: Call[None, Query]) -> None:
-    """It may have no schedules, and no jobs and workflows that go on. Finished ones leave
-    the histories in the next minutes. What is encrypted in backups stays so for ever once its line
-    has gone from `encryption_key_file`, too."""
+    """The tenant must have no schedules and no unfinished jobs or workflows. Its finished jobs
+    leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
+    once you also remove its line from `encryption_key_file`."""
     services, name = call.services, call.path("name")
     require_level(services.raft.feature_level, SHARING, "tenants need")
     if name == NO_TENANT:
-        raise ProblemError("conflict", f"{name} is for all names without a tenant, and stays")
+        raise ProblemError(
+            "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
+        )
     jobs = pending(services, name) + access_views.running(services.raft.state, name)
     schedules, flows = scheduled(services, name), await _workflows(services, name)
     if jobs or schedules or flows:
         raise ProblemError(
             "conflict",
-            f"{name} has {jobs} jobs that wait or run{_queues(services, name)}, {flows} workflows "
-            f"and {schedules} schedules{_schedules(services, name)}: delete the schedules and "
-            "cancel the others first",
+            f"{name} has {jobs} jobs that wait or run{_queues(services, name)}, {flows} "
+            f"workflows and {schedules} schedules{_schedules(services, name)}: delete the "
+            "schedules and cancel the jobs and workflows first",
         )
     await _forget_dead(services, name)
     await propose(services, DropTenant(name))

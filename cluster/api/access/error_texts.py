@@ -1,5 +1,8 @@
-"""Error messages quote what jobs were given, and what their commands printed. So a key that sees no
-payloads sees the kind of an error alone, unless it is an operator's, who has to find its cause."""
+"""Hides error messages from keys that may not see payloads.
+
+An error message can quote a job's arguments or output, so such a key sees only the error's type.
+Operators are exempt, because they must find the cause of a failure.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,13 @@ def sees_errors() -> bool:
 
 
 def shown_error(text: str) -> str:
-    """The message, or nothing."""
+    """Returns the error message, or "" if the caller may not see it."""
     return text if sees_errors() else ""
 
 
 def shown_cause(text: str) -> str:
-    """A reason without the message in it: `step a failed: OSError: no photo 7` says OSError."""
+    """Removes the error message from a reason if the caller may not see it. For example, `step a
+    failed: OSError: no photo 7` becomes `step a failed: OSError`."""
     if sees_errors():
         return text
     what, failed, why = text.partition(" failed: ")

@@ -1,4 +1,4 @@
-"""The first key of a cluster from a file: then nobody was ever let in without one."""
+"""Loads the cluster's first admin key from a file, so that the API is never open without a key."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from cluster.preflight import NodeStartError
 log = logging.getLogger("quorate.access")
 
 NAME, RECOVERY = "access_key_file", "access_recovery_key_file"
-LOOK_S = 0.1
+POLL_S = 0.1
 _KEY = re.compile(rf"{KEY_PREFIX}([0-9a-z]{{1,40}})_([0-9a-f]{{64,128}})")
 
 
 def read_first_key(path: Path, name: str = NAME) -> Key:
-    """Raises NodeStartError."""
+    """Reads an admin key from the file that the setting `name` points to. Raises NodeStartError."""
     try:
         text = path.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
-        why = getattr(error, "strerror", None) or "it is no text"
+        why = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise NodeStartError(f"{name} = '{path}' cannot be read: {why}") from None
     found = _KEY.fullmatch(text)
     if found is None:
@@ -40,19 +40,23 @@ def read_first_key(path: Path, name: str = NAME) -> Key:
 
 
 async def recover(services: Services, key: Key) -> None:
-    """Whoever may change a node's settings may do everything to it anyway."""
+    """Adds the recovery key as an admin key once this node leads. This grants nothing new, because
+    a person who can change a node's settings already controls the node."""
     raft = services.raft
     SIGNER.set(f"{key.name} ({key.id})")
     while views.keys(raft.state).find(key.id) is None:
         if raft.is_leader and views.opening(raft.state) is not None:
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await services.proposer.propose(AddKey(key))
-                log.warning("%s was added as admin key %s: take the setting out", key.name, key.id)
-        await asyncio.sleep(LOOK_S)
+                log.warning(
+                    "%s was added as admin key %s: remove the setting now", key.name, key.id
+                )
+        await asyncio.sleep(POLL_S)
 
 
 async def ask_for_keys(services: Services, first: Key) -> None:
-    """Whoever leads first does it; later the file counts for nothing."""
+    """Enables access control with the key from the file. The first leader does this, and the file
+    is ignored afterwards."""
     raft = services.raft
     SIGNER.set(f"{first.name} ({first.id})")
     while views.opening(raft.state) is None:
@@ -60,4 +64,4 @@ async def ask_for_keys(services: Services, first: Key) -> None:
             command = OpenAccess(first, secrets.token_bytes(SECRET_BYTES))
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await services.proposer.propose(command)
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)

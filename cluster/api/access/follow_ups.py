@@ -1,7 +1,7 @@
-"""Keeps a key for some queues from starting follow-up jobs in others.
+"""Prevents a queue-scoped key from starting follow-up jobs in other queues.
 
-A schedule, a dead letter or a workflow in the key's own queues may have follow-up jobs that a wider
-key has put into other queues. Running it again would start those, too.
+A schedule, dead letter or workflow in the key's own queues may have follow-up jobs that a key with
+more rights put into other queues. Running it again would start those jobs too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Lets a request through, or says what it lacks. Stands before every handler, on every node.
+"""The middleware that authenticates and authorizes every request, on every node.
 
-The leader looks again at what others pass on to it. So nothing is written with a key of which
-somebody was told that it is revoked, whichever node is asked.
+The leader checks forwarded requests again. Once a revocation has been acknowledged, the revoked key
+therefore cannot write through any node.
 """
 
 from __future__ import annotations
@@ -34,36 +34,41 @@ from cluster.machine.jobs import lifecycle
 
 log = logging.getLogger("quorate.access")
 
-FREE_GUESSES = 3  # a typing error is none
+FREE_GUESSES = 3  # A few typing errors are not treated as guessing.
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.25, 4.0
 FORGOTTEN_S = 300.0
 TARGET_MAX = 200
 ID_DIGITS = 18
 GUESSERS_MAX = 10_000
-WAITING_MAX = 1_000  # wrong keys that are made to wait; more are refused at once
+# The most requests with wrong keys that are delayed at one time. Further requests are refused
+# immediately.
+WAITING_MAX = 1_000
 
 
 class Guesses:
-    """Wrong keys, by the address that they came from. They are slowed down; right ones never are,
-    also if they come from the same address."""
+    """Throttles requests with wrong keys, per client address. Requests with a valid key are never
+    delayed, even from the same address."""
 
     def __init__(self, what: str = "wrong keys") -> None:
         self.total = 0
         self._what = what
         self._waiting = 0
-        self._met: OrderedDict[str, tuple[int, float]] = OrderedDict()  # how many, the last when
+        # Maps an address to its number of failures and the time of the last failure.
+        self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()
 
     async def met(self, address: str) -> None:
-        """Returns when the next one may be tried."""
+        """Records a failed attempt from this address, and sleeps for its backoff."""
         self.total += 1
         now_s = asyncio.get_running_loop().time()
-        count, last_s = self._met.pop(address, (0, now_s))
+        count, last_s = self._failures.pop(address, (0, now_s))
         count = 1 if now_s - last_s > FORGOTTEN_S else count + 1
-        self._met[address] = count, now_s
-        if len(self._met) > GUESSERS_MAX:
-            self._met.popitem(last=False)
+        self._failures[address] = count, now_s
+        if len(self._failures) > GUESSERS_MAX:
+            self._failures.popitem(last=False)
         if count == FREE_GUESSES + 1:
-            log.warning("%s from %s: they are slowed down and counted", self._what, address)
+            log.warning(
+                "%s from %s: further attempts are slowed down and counted", self._what, address
+            )
         if count <= FREE_GUESSES or self._waiting >= WAITING_MAX:
             return
         self._waiting += 1
@@ -74,7 +79,7 @@ class Guesses:
 
 
 class Guard:
-    """The middleware."""
+    """The middleware that checks a request's key against the route's `Need` and sets `WHO`."""
 
     def __init__(self, services: Services, keyring: Keyring, submissions: Submissions) -> None:
         self._services = services
@@ -88,14 +93,14 @@ class Guard:
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         served = getattr(request.match_info.handler, "__self__", None)
         if not self._keyring.is_on or not isinstance(served, Served):
-            WHO.set(ANYBODY)  # a connection's requests share one context
+            WHO.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
             return await handler(request)
         need = served.endpoint.need
         who = await self._identify(request, need)
         if not need.is_open and not who.may(need):
             if who == STRANGER and "work" in need.rights:
-                # Those of earlier releases ask again at once, and for ever.
+                # Workers of earlier releases retry immediately and forever.
                 await self._keyless.met(request.remote or "")
             raise _refusal(who, need)
         WHO.set(who)
@@ -105,7 +110,7 @@ class Guard:
             self._submissions.count(self._services, who, size)
         if who.queues and (schedule_id := request.match_info.get("schedule_id")):
             require_schedule(self._services, own(schedule_id))
-        # What a worker does for its jobs is said by the jobs.
+        # A worker's actions are recorded in its jobs, so they are not audited.
         is_work = need.rights == ("work",) or ("work" in need.rights and who.role == "worker")
         SIGNER.set("" if is_work else who.signature)
         if need.noted and self._services.raft.is_leader:
@@ -124,7 +129,8 @@ class Guard:
         return answer
 
     async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Who signs on shows what he has there, and not in a header."""
+        """Runs a route that needs no key. Sign-on takes its credential in the request instead of a
+        header, so its failures are throttled here."""
         try:
             return await handler(request)
         except ProblemError as problem:
@@ -139,14 +145,16 @@ class Guard:
             return self._keyring.guest(or_ended=has_ended)
         who = self._keyring.find(credential, or_ended=need.finishes)
         if who is None and need.is_open:
-            if need.tells_who:  # and so whether a guess was right
+            if need.tells_who:  # The response would reveal whether a guess was right.
                 await self._guesses.met(request.remote or "")
             return STRANGER
         if who is None:
-            await confirm(self._services)  # it may be newer than what this node has applied
+            await confirm(self._services)  # The key may be newer than this node's state.
             who = self._keyring.find(credential, or_ended=need.finishes)
         if who is None and self._keyring.awaits_first:
-            raise ProblemError("not_ready", "this cluster does not know its first key yet")
+            raise ProblemError(
+                "not_ready", "this cluster has not stored its first key yet: try again shortly"
+            )
         if who is None:
             await self._guesses.met(request.remote or "")
             is_expired = self._keyring.find(credential, or_ended=True) is not None
@@ -157,8 +165,8 @@ class Guard:
         return who
 
     def _reports_old(self, request: web.Request) -> bool:
-        """Whether this is about a job that was given out before the grace ended: a worker that
-        polls finishes what it has, like one that is connected."""
+        """Whether the request concerns a job that was assigned before the grace period ended. A
+        polling worker without a key may finish its jobs, as a connected worker may."""
         state = self._services.raft.state
         opening = views.opening(state)
         if opening is None or self._services.clock.now_ms() < opening.grace_until_ms:
@@ -191,20 +199,21 @@ def _unauthorized(detail: str) -> ProblemError:
 def _refusal(who: Principal, need: Need) -> ProblemError:
     if who == STRANGER:
         return _unauthorized(
-            "this cluster asks for a key: set QUORATE_KEY, or send it as Authorization: Bearer"
+            "this cluster requires an API key: set QUORATE_KEY, or send the key as "
+            "Authorization: Bearer"
         )
     if who.rights.isdisjoint(need.rights):
-        whose = f"the role {who.role}" if who.id else "who has no key"
+        whose = f"the role {who.role}" if who.id else "a caller without a key"
         return _forbidden(f"{whose} may not do this. {need.text()}")
     if need.payloads and not who.sees_payloads:
         return _forbidden("this key may not see payloads, outputs and logs")
     if who.has_tenant:
-        return _forbidden("this concerns all tenants: it takes a key that belongs to none")
+        return _forbidden("this request concerns all tenants: use a key that belongs to no tenant")
     scope = "with `--tenant` and without `--queues`, or with neither"
     if not need.by_tenant:
         scope = "without `--tenant` and `--queues`"
     return _forbidden(
-        "this key is for some queues only, and this concerns others as well. "
+        "this key is for some queues only, and this request also concerns other queues. "
         f"Use a key made {scope}"
     )
 

@@ -1,7 +1,7 @@
-"""Tokens of foreign issuers (OpenID Connect): their signatures, and what they say.
+"""Verifies tokens from OpenID Connect issuers and maps their claims to roles.
 
-An issuer is asked for its keys once an hour, and at most once a minute for one that it has not told
-yet. No request but a sign-on waits for it.
+An issuer's signing keys are cached for an hour. An unknown key id triggers a refresh at most once a
+minute. Only sign-on requests wait for an issuer.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ ASK_SECONDS = 10.0
 FRESH_SECONDS, AGAIN_SECONDS = 3_600.0, 60.0
 LEEWAY_SECONDS = 60
 ISSUERS_MAX = 100
-HEADER_BYTES_MAX = 16_384  # of a token: some carry their whole chain of certificates
+HEADER_BYTES_MAX = 16_384  # Some token headers carry a whole certificate chain.
 IN_FORM, IN_HEADER = "client_secret_post", "client_secret_basic"
 
 
-class Told(msgspec.Struct):
-    """What an issuer says of itself; RFC 8414, with its defaults."""
+class IssuerMetadata(msgspec.Struct):
+    """An issuer's discovery metadata, with the defaults of RFC 8414."""
 
     issuer: str
     jwks_uri: str
@@ -47,37 +47,38 @@ class _Tokens(msgspec.Struct):
     id_token: str
 
 
-class _Known(msgspec.Struct):
-    told: Told
+class _CachedIssuer(msgspec.Struct):
+    told: IssuerMetadata
     keys: Any  # a KeySet
     since_s: float
 
 
 class Issuers:
-    """Of one node."""
+    """One node's client for issuers, with a cache of their metadata and signing keys."""
 
     def __init__(self) -> None:
         self._outgoing = Outgoing()
-        self._known: dict[str, _Known] = {}
+        self._known: dict[str, _CachedIssuer] = {}
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def close(self) -> None:
         await self._outgoing.close()
 
-    async def told(self, sign_on: SignOn) -> Told:
-        """Raises ProblemError."""
-        return (await self._look(sign_on.issuer, FRESH_SECONDS)).told
+    async def told(self, sign_on: SignOn) -> IssuerMetadata:
+        """Returns the issuer's discovery metadata. Raises ProblemError."""
+        return (await self._discover(sign_on.issuer, FRESH_SECONDS)).told
 
     async def claims(self, sign_on: SignOn, token: str, now_s: int) -> dict[str, Any]:
-        """What a good token for this cluster says. Raises ProblemError."""
+        """Verifies that the token is valid for this cluster and returns its claims. Raises
+        ProblemError."""
         jwt, errors = _library()
         registry = _registry()
-        known = await self._look(sign_on.issuer, FRESH_SECONDS)
+        known = await self._discover(sign_on.issuer, FRESH_SECONDS)
         try:
             try:
                 read = jwt.decode(token, known.keys, registry=registry)
-            except errors.InvalidKeyIdError:  # the issuer may have a new one
-                known = await self._look(sign_on.issuer, AGAIN_SECONDS)
+            except errors.InvalidKeyIdError:  # The issuer may have rotated its keys.
+                known = await self._discover(sign_on.issuer, AGAIN_SECONDS)
                 read = jwt.decode(token, known.keys, registry=registry)
             jwt.JWTClaimsRegistry(
                 now=now_s,
@@ -88,12 +89,12 @@ class Issuers:
                 sub={"essential": True},
             ).validate(read.claims)
         except (errors.JoseError, ValueError, TypeError) as error:
-            raise refused(f"this token is not good here: {error}") from None
+            raise refused(f"this token is not valid for this cluster: {error}") from None
         claims: dict[str, Any] = read.claims
         return claims
 
     async def redeem(self, sign_on: SignOn, secret: str, fields: Mapping[str, str]) -> str:
-        """The token for a code that the issuer gave to a browser. Raises ProblemError."""
+        """Exchanges a browser's authorization code for an ID token. Raises ProblemError."""
         told = await self.told(sign_on)
         form = {"grant_type": "authorization_code", "client_id": sign_on.client_id, **fields}
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -105,27 +106,31 @@ class Issuers:
         answer = await self._ask("POST", told.token_endpoint, urlencode(form).encode(), headers)
         if answer.status != 200:
             raise refused(
-                f"{sign_on.issuer} gave no token ({answer.status}): sign on again, and if that "
-                "does not help, compare client id and secret with what is set there"
+                f"{sign_on.issuer} gave no token (status {answer.status}): sign on again. "
+                "If that fails too, check that the client id and secret match the "
+                "issuer's settings"
             )
         tokens: _Tokens = _read(answer, _Tokens, sign_on.issuer)
         return tokens.id_token
 
-    async def _look(self, issuer: str, fresh_s: float) -> _Known:
-        """What is known, unless it is older than that."""
+    async def _discover(self, issuer: str, fresh_s: float) -> _CachedIssuer:
+        """Returns the issuer's cached metadata and keys. Fetches them if they are older than
+        `fresh_s`."""
         loop = asyncio.get_running_loop()
         async with self._asking[issuer]:
             known = self._known.get(issuer)
             if known is not None and loop.time() - known.since_s < fresh_s:
                 return known
             url = issuer.rstrip("/") + "/.well-known/openid-configuration"
-            told = _read(await self._ask("GET", url), Told, issuer)
+            told = _read(await self._ask("GET", url), IssuerMetadata, issuer)
             if told.issuer != issuer:
-                raise unavailable(issuer, f"it calls itself {told.issuer:.200}: set that as issuer")
+                raise unavailable(
+                    issuer, f"it calls itself {told.issuer:.200}: use that URL as the issuer"
+                )
             for place in filter(None, (told.jwks_uri, told.token_endpoint)):
                 require_private(place)
             keys = _read(await self._ask("GET", told.jwks_uri), dict[str, Any], issuer)
-            known = _Known(told, _key_set(issuer, keys), loop.time())
+            known = _CachedIssuer(told, _key_set(issuer, keys), loop.time())
             if len(self._known) >= ISSUERS_MAX:
                 self._known.clear()
                 self._asking.clear()
@@ -148,7 +153,7 @@ class Issuers:
 
 
 def granted(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
-    """What the owner of these claims may do here."""
+    """Returns the first grant that matches these claims, or None."""
     for grant in sign_on.grants:
         if grant.claim == "email" and not _is_verified(claims):
             continue
@@ -160,7 +165,8 @@ def granted(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
 
 
 def _is_verified(claims: Mapping[str, Any]) -> bool:
-    """Some issuers say it as text, and some that know only good addresses do not say it."""
+    """Whether the email address is verified. Some issuers send this claim as a string, and some
+    omit it because all their addresses are verified."""
     said = claims.get("email_verified")
     return said is None or str(said).lower() == "true"
 
@@ -175,7 +181,7 @@ def _fits(wanted: str, value: Any) -> bool:
 
 
 def require_private(url: str) -> None:
-    """Raises ProblemError unless nobody on the way can change what is said there."""
+    """Raises ProblemError unless the URL uses https or a loopback address."""
     try:
         parts = urlsplit(url)
     except ValueError:  # such as a bracket that is not closed
@@ -188,7 +194,7 @@ def require_private(url: str) -> None:
     if not host or not (parts.scheme == "https" or (is_here and parts.scheme == "http")):
         raise ProblemError(
             "validation",
-            f"{url:.200} is no https address, which an issuer needs",
+            f"{url:.200} is not an https URL, and an issuer must use https",
             pointer="/issuer",
         )
 
@@ -198,7 +204,9 @@ def refused(detail: str) -> ProblemError:
 
 
 def unavailable(issuer: str, why: str) -> ProblemError:
-    return ProblemError("issuer_unavailable", f"{issuer:.200} cannot be asked: {why:.500}")
+    return ProblemError(
+        "issuer_unavailable", f"the request to the issuer {issuer:.200} failed: {why:.500}"
+    )
 
 
 def _read(answer: Answer, kind: Any, issuer: str) -> Any:
@@ -207,16 +215,16 @@ def _read(answer: Answer, kind: Any, issuer: str) -> Any:
             return msgspec.json.decode(answer.body, type=kind)
         why = f"it answered {answer.status}"
     except msgspec.MsgspecError as error:
-        why = f"its answer makes no sense: {error}"
+        why = f"its response is invalid: {error}"
     raise unavailable(issuer, why)
 
 
 def _key_set(issuer: str, told: Mapping[str, Any]) -> Any:
-    """Of the keys that can be read: one of a new kind takes nothing from the others."""
+    """Builds a key set from the issuer's keys, and skips keys of unsupported types."""
     _, errors = _library()
     from joserfc.jwk import JWKRegistry, KeySet
 
-    keys, why = [], "there are none"
+    keys, why = [], "it lists no keys"
     listed = told.get("keys")
     for key in listed if isinstance(listed, list) else ():
         try:
@@ -229,8 +237,8 @@ def _key_set(issuer: str, told: Mapping[str, Any]) -> Any:
 
 
 def _registry() -> Any:
-    """How tokens are read. What their headers say beyond the standard is passed over, as RFC 7515
-    has it, but for what the issuer calls critical."""
+    """Returns the settings for reading tokens. As RFC 7515 requires, unknown header fields are
+    ignored unless the issuer marks them as critical."""
     from joserfc.jws import JWSRegistry
 
     registry = JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)

@@ -1,5 +1,5 @@
-"""Ends what goes on for long once its key has ended: streams, waits and polls were let in once, and
-may last for minutes."""
+"""Closes streams and long polls when their key expires or is revoked. The guard checks such a
+request only at its start, and the request may last for minutes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from cluster.api.access.principals import Keyring
 from cluster.api.access.rights import Need
 from cluster.api.routing import Endpoint
 
-LOOK_S = 0.5
+POLL_S = 0.5
 
 
 def may_stay_long(endpoint: Endpoint) -> bool:
-    """What changes something is done to its end, and worker streams look at their key themselves,
-    as running jobs outlive it."""
+    """Whether requests to this endpoint must be closed when their key ends. Writes run to
+    completion. Worker streams check their key themselves, because running jobs outlive the key."""
     return endpoint.for_client or (endpoint.method == "GET" and not endpoint.upgrade)
 
 
@@ -26,20 +26,20 @@ def may_stay_long(endpoint: Endpoint) -> bool:
 def ended_with_key(
     keyring: Keyring, credential: str, need: Need, request: web.Request
 ) -> Iterator[None]:
-    """Closes the connection of a request under way when its key does not allow it any more. Whoever
-    asks again is told why."""
+    """Closes the request's connection as soon as its key no longer permits the request. The client
+    learns the reason when it retries."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
-    def look() -> None:
+    def check_key() -> None:
         nonlocal timer
         who = keyring.find(credential) if credential else keyring.guest()
         if who is not None and who.may(need):
-            timer = loop.call_later(LOOK_S, look)
+            timer = loop.call_later(POLL_S, check_key)
         elif request.transport is not None:
             request.transport.close()
 
-    timer = loop.call_later(LOOK_S, look)
+    timer = loop.call_later(POLL_S, check_key)
     try:
         yield
     finally:

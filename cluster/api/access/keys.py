@@ -1,4 +1,4 @@
-"""/v1/access and /v1/keys: switching access control on, and the keys that it asks for."""
+"""/v1/access and /v1/keys: enabling access control and managing API keys."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from quorate.wire.keys import (
     RotateRequest,
 )
 
-GRACE_SECONDS = 3_600.0  # where workers are connected that have no keys yet
+GRACE_SECONDS = 3_600.0  # The default grace period if workers without keys are connected.
 WORKERS_NAMED_MAX = 100
 
 routes = Routes("access")
@@ -68,7 +68,7 @@ def _fields(services: Services, row: Key) -> dict[str, object]:
 def new_key_answer(services: Services, key_id: str, secret: Secret) -> FurtherKey:
     row = views.keys(services.raft.state).find(key_id)
     if row is None:
-        raise refusal(Rejected.UNKNOWN_KEY)  # revoked at once
+        raise refusal(Rejected.UNKNOWN_KEY)  # The key was revoked right after its creation.
     return FurtherKey(**_fields(services, row), key=secret.text)  # type: ignore[arg-type]
 
 
@@ -78,7 +78,7 @@ def _given_queues(row: Key) -> tuple[str, ...]:
 
 
 def _is_for(row: Key) -> bool:
-    """Whether who asks looks after this key: an admin of a tenant does for those of it."""
+    """Whether the caller manages this key. A tenant's admin manages only that tenant's keys."""
     return WHO.get().tenant in ("", row.tenant)
 
 
@@ -93,14 +93,14 @@ def require_on(services: Services) -> None:
     if views.opening(services.raft.state) is None:
         raise ProblemError(
             "conflict",
-            "access control is off, and no key is asked for: `quorate access init` first",
+            "access control is off, so the cluster uses no keys: run `quorate access init` first",
         )
 
 
 @routes.add(
     "GET",
     "/v1/access",
-    "Show whether keys are asked for, and whose key this is",
+    "Show whether access control is on, and describe the caller's key",
     need=OPEN._replace(tells_who=True),
 )
 async def get_access(call: Call[None, Query]) -> AccessView:
@@ -125,24 +125,26 @@ async def get_access(call: Call[None, Query]) -> AccessView:
 
 
 def _opened_before() -> ProblemError:
-    return ProblemError("conflict", "access control is on already: an admin makes further keys")
+    return ProblemError(
+        "conflict", "access control is on already: ask an admin to create further keys"
+    )
 
 
 @routes.add(
     "POST",
     "/v1/access/init",
-    "Ask for keys from now on, and get the first one; works once",
+    "Enable access control and return the first admin key; works only once",
     need=OPEN,
     body_optional=True,
     status=201,
     problems=("conflict", "feature_level"),
 )
 async def init_access(call: Call[InitRequest, Query]) -> NewKey:
-    """Connected workers go on: give them keys within the grace."""
+    """Connected workers keep running. Give them keys before the grace period ends."""
     services, request = call.services, call.body
     state = services.raft.state
     if views.opening(state) is not None or services.settings.access_key_file is not None:
-        raise _opened_before()  # without a log entry: anybody may ask
+        raise _opened_before()  # Write no log entry, because anybody can send this request.
     require_level(services.raft.feature_level, SHARING, "keys need")
     grace_s = request.grace_seconds
     if grace_s is None:
@@ -171,7 +173,7 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
 
 
 def _workers_without_key(services: Services) -> tuple[str, ...]:
-    """The first of them, as `w3 mail`."""
+    """Names the first connected workers that have no key, in the form `w3 mail`."""
     found = views.workers(services.raft.state, 0, WORKERS_NAMED_MAX)
     bare = [view for view in found if is_without_key(services, view.id)]
     return tuple(f"w{view.id} {view.spec.name}" for view in bare)
@@ -180,7 +182,7 @@ def _workers_without_key(services: Services) -> tuple[str, ...]:
 @routes.add(
     "POST",
     "/v1/access/close",
-    "End the grace: from now on nothing is done without a key",
+    "End the grace period, so that workers also need a key from now on",
     need=ADMIN,
     body_optional=True,
     problems=("conflict",),
@@ -201,10 +203,12 @@ async def list_keys(call: Call[None, Query]) -> Items[KeyView]:
 
 
 def _tenant(request: KeyRequest) -> str:
-    """Raises ProblemError."""
+    """Returns the tenant of the new key. Raises ProblemError."""
     own, asked = WHO.get().tenant, request.tenant or ""
     if own and asked not in ("", own):
-        raise refuse("/tenant", f"you make keys for {own}: leave this out")
+        raise refuse(
+            "/tenant", f"you can only create keys for your tenant {own}: leave this field out"
+        )
     require_tenant(asked, "/tenant")
     return own or asked
 
@@ -212,7 +216,7 @@ def _tenant(request: KeyRequest) -> str:
 @routes.add(
     "POST",
     "/v1/keys",
-    "Make a key",
+    "Create an API key",
     need=ADMIN_TENANT,
     once=True,
     status=201,
@@ -222,7 +226,9 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     services, request = call.services, call.body
     require_on(services)
     if request.role == "admin" and request.queues:
-        raise refuse("/queues", "an admin may do everything: choose another role for some queues")
+        raise refuse(
+            "/queues", "an admin key cannot be limited to some queues: choose another role"
+        )
     expires_s = request.expires_seconds
     tenant = _tenant(request)
     queues = [check_label(q, f"/queues/{n}") for n, q in enumerate(request.queues)]
@@ -246,7 +252,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
 @routes.add(
     "POST",
     "/v1/keys/{key_id}/rotate",
-    "Give a key another secret; the one before stays good for a while",
+    "Rotate a key's secret; the previous secret stays valid during the overlap",
     need=ADMIN_TENANT,
     once=True,
     problems=("conflict",),
@@ -259,8 +265,9 @@ async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
         until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
         raise ProblemError(
             "conflict",
-            f"a key has two secrets at most, and the one from before the last rotation is good "
-            f"until {until}: rotate it then, or without overlap, which ends all former ones now",
+            "a key has two secrets at most, and the secret from before the last rotation "
+            f"is valid until {until}: rotate after that, or rotate without overlap, which "
+            "invalidates all earlier secrets now",
         )
     secret = new_secret(key_id)
     await propose(services, RotateKey(key_id, secret.digest, until_ms))
@@ -270,11 +277,12 @@ async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
 @routes.add(
     "DELETE",
     "/v1/keys/{key_id}",
-    "Revoke a key; who shows it changes nothing from then on",
+    "Revoke a key, so that it cannot change anything from now on",
     need=ADMIN_TENANT,
     problems=("conflict",),
 )
 async def revoke_key(call: Call[None, Query]) -> None:
     await propose(call.services, RevokeKey(_stored(call.services, call.path("key_id")).id))
-    for connection in list(call.request.app[CONNECTIONS]):  # all workers are here, at the leader
+    # All workers are connected to this node, the leader.
+    for connection in list(call.request.app[CONNECTIONS]):
         connection.is_welcome()

@@ -1,4 +1,4 @@
-"""Says that nobody is asked for a key, where that is so: at each start, and in the status."""
+"""Warns that access control is off, in the log at each start and in the cluster's status."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from cluster.settings import is_loopback
 log = logging.getLogger("quorate.access")
 
 OFF = (
-    "access control is off: whoever reaches the API may read all jobs and start any task; ask for "
-    "keys with `quorate access init`"
+    "access control is off: anyone who can reach the API may read all jobs and start any "
+    "task; require API keys with `quorate access init`"
 )
 
 
 def access_warnings(services: Services) -> list[str]:
-    """For a node that others than its own machine can reach."""
+    """Returns a warning if access control is off and other machines can reach this node."""
     is_on = views.opening(services.raft.state) is not None
     return [] if is_on or is_loopback(services.settings.http) else [OFF]
 
 
 async def log_notice(services: Services) -> None:
-    """Once it is known what the cluster has decided."""
+    """Logs that access control is off, once the node has joined the cluster and knows its state."""
     await services.raft.joined()
     if access_warnings(services):
         log.warning(OFF)

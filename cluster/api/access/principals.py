@@ -1,6 +1,6 @@
-"""Who asks: what a request shows for itself, turned into what it may do.
+"""Turns a request's credential into a `Principal`, the caller's identity and rights.
 
-A known key costs one look into a dictionary, which is emptied by every change of the keys.
+A known key costs one dictionary lookup. That cache is cleared whenever any key changes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.raft_state import RaftState
 
-KEY_HEADER = "X-Quorate-Key"  # where Authorization belongs to a proxy
+KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
 KEY_HEADERS = ("Authorization", KEY_HEADER)
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32
@@ -32,8 +32,8 @@ FOR_EVER_MS = 1 << 62
 
 
 class Principal(NamedTuple):
-    """Who has shown himself, and until when that is good. `queues`: none means all; `team-a.*`
-    means all that begin like this."""
+    """An authenticated caller, valid until `until_ms`. An empty `queues` means all queues, and
+    `team-a.*` means all queues with that prefix."""
 
     id: str
     name: str
@@ -42,23 +42,23 @@ class Principal(NamedTuple):
     sees_payloads: bool = True
     queues: frozenset[str] = frozenset()
     until_ms: int = FOR_EVER_MS
-    beginnings: tuple[str, ...] = ()  # of queues, as `queues` has them
+    beginnings: tuple[str, ...] = ()  # The prefixes of the wildcard entries in `queues`.
     tenant: str = ""
-    prefix: str = ""  # what all names of the tenant begin with, and nobody there sees
-    label: str = ""  # for people who read it later, when the key may be gone
-    signature: str = ""  # the same for the audit trail, which says the tenant as well
-    counted_as: str = ""  # whose submissions these are: somebody may have signed on several times
+    prefix: str = ""  # The prefix of all the tenant's names. The tenant never sees it.
+    label: str = ""  # A readable name for records that outlive the key.
+    signature: str = ""  # The name for the audit log, which includes the tenant.
+    counted_as: str = ""  # The identity for submission quotas. All sessions of one person share it.
 
     def sees(self, queue: str) -> bool:
         return not self.queues or queue in self.queues or queue.startswith(self.beginnings)
 
     def seen_names(self) -> tuple[Collection[str], Collection[str]]:
-        """The queues that `sees` tells: what their names begin with, and single names."""
+        """Returns the prefixes and the exact names of the queues that `sees` accepts."""
         return (self.beginnings, self.queues) if self.queues else (("",), ())
 
     @property
     def seen(self) -> SomeQueues | None:
-        """Where not all are: as lists and their indexes ask for them."""
+        """The visible queues as a filter for lists and indexes, or None if all are visible."""
         names = frozenset(queue for queue in self.queues if not queue.endswith("*"))
         return SomeQueues(names, self.beginnings) if self.queues else None
 
@@ -71,18 +71,18 @@ class Principal(NamedTuple):
 
     @property
     def has_tenant(self) -> bool:
-        """Whether all of a tenant is this one's to look after."""
+        """Whether this key covers all queues of a tenant."""
         return bool(self.tenant) and f"{self.prefix}*" in self.queues
 
 
-# Everybody, where access control is off.
+# ANYBODY is every caller while access control is off. STRANGER is a caller without a valid key.
 ANYBODY = Principal("", "", "", ROLES["admin"])
 STRANGER = Principal("", "", "", frozenset())
 WHO: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
 
 
 class Secret(NamedTuple):
-    """A new key: what its owner is told, once, and what the cluster keeps."""
+    """A new key's secret: the text that its owner gets once, and the digest that is stored."""
 
     text: str
     digest: bytes
@@ -98,7 +98,7 @@ def prefix_of(tenant: str) -> str:
 
 
 def signature_of(key: Key) -> str:
-    """What stands in the audit trail for whom this key belongs to."""
+    """Returns the name under which the audit log records this key."""
     return f"{key.name} ({prefix_of(key.tenant)}{key.id})"
 
 
@@ -107,13 +107,13 @@ def new_key_id() -> str:
 
 
 def digest_of(secret: str) -> bytes:
-    """A fast hash: 256 random bits cannot be guessed, whatever a guess costs."""
+    """Hashes a key's secret. A fast hash is enough, because 256 random bits cannot be guessed."""
     return hashlib.sha256(secret.encode()).digest()
 
 
 def credential_in(headers: Mapping[str, str]) -> str:
-    """The key that a request shows; "" if it shows none. What else stands in Authorization is for
-    somebody on the way here."""
+    """Returns the request's API key, or "" if it has none. Other values of Authorization are
+    ignored, because they may be meant for a proxy."""
     kind, _, rest = headers.get("Authorization", "").partition(" ")
     if kind.lower() == "bearer" and (given := rest.strip()).startswith((KEY_PREFIX, NODE_PREFIX)):
         return given
@@ -121,12 +121,12 @@ def credential_in(headers: Mapping[str, str]) -> str:
 
 
 class Keyring:
-    """The keys as this node's replica knows them."""
+    """Looks up API keys in this node's copy of the replicated state."""
 
     def __init__(
         self, raft: RaftState, clock: Clock, cluster_secret: str | None, *, is_closed: bool = False
     ) -> None:
-        """`is_closed`: keys are asked for although the cluster has none yet."""
+        """With `is_closed`, keys are required even before the cluster has stored its first key."""
         self._is_closed = is_closed
         self._raft = raft
         self._clock = clock
@@ -146,12 +146,12 @@ class Keyring:
 
     @property
     def awaits_first(self) -> bool:
-        """Keys are asked for, and the first one is not in the log yet."""
+        """Whether keys are required although the first key is not in the log yet."""
         return self._is_closed and views.opening(self._raft.state) is None
 
     def find(self, credential: str, *, or_ended: bool = False) -> Principal | None:
-        """Who shows this key; None if it is none, or none any more. `or_ended`: also who showed it
-        too late, as long as it is not revoked."""
+        """Returns the key's principal, or None if the key is unknown, revoked or expired. With
+        `or_ended`, an expired key is accepted too."""
         mark = views.keys(self._raft.state).mark
         if mark is not self._mark:
             self._known.clear()
@@ -164,7 +164,7 @@ class Keyring:
             if len(self._known) >= REMEMBERED_MAX:
                 self._known.clear()
             self._known[credential] = found
-        if found.until_ms == FOR_EVER_MS or or_ended:  # so it is with most
+        if found.until_ms == FOR_EVER_MS or or_ended:  # Most keys never expire.
             return found
         return found if self._clock.now_ms() < found.until_ms else None
 
@@ -175,23 +175,25 @@ class Keyring:
         return self.find(credential) if credential else self.guest()
 
     def submitter(self, credential: str) -> Principal | None:
-        """Who may submit jobs with what he shows, if that is clear without the ordinary server."""
+        """Returns the principal if it may submit jobs on the fast path, and otherwise None."""
         who = self.holder(credential)
         if who is None or "submit" not in who.rights or not who.sees_payloads:
-            return None  # answers with less in them are made there
+            return None  # Only the ordinary server can refuse or redact.
         return who
 
     def has_ended(self, who: Principal) -> bool:
         return who.until_ms != FOR_EVER_MS and self._clock.now_ms() >= who.until_ms
 
     def connected(self, credential: str) -> Principal:
-        """What became of who opened a connection with this: he may have ended meanwhile."""
+        """Returns the current principal of a connection opened with this key, even if it has
+        expired."""
         if not credential or not self.is_on:
             return self.guest(or_ended=True)
         return self.find(credential, or_ended=True) or STRANGER
 
     def guest(self, *, or_ended: bool = False) -> Principal:
-        """Who shows no key: for a while after access control was switched on, a worker."""
+        """Returns the principal of a caller without a key. During the grace period after access
+        control was enabled, that caller has the worker role."""
         opening = views.opening(self._raft.state)
         if opening is None:
             return STRANGER if self._is_closed else ANYBODY
@@ -203,7 +205,8 @@ class Keyring:
         )
 
     def node_token(self) -> str | None:
-        """By which nodes know each other; None while access control is off."""
+        """Returns the token with which nodes authenticate to each other, or None if access control
+        is off."""
         opening = views.opening(self._raft.state)
         if opening is None:
             return None
@@ -234,7 +237,7 @@ class Keyring:
 
 
 def _until_ms(row: Key, credential: str) -> int:
-    """When this secret of the key ends; 0 if it is none of its secrets."""
+    """Returns when this secret of the key expires, or 0 if the secret does not match."""
     head, _, secret = credential.rpartition("_")
     if head != f"{KEY_PREFIX}{row.id}":
         return 0

@@ -1,6 +1,6 @@
-"""What a key of some queues sees and does: its own queues, as if there were no others.
+"""Confines a queue-scoped key to its own queues, as if no other queues existed.
 
-Routes that are not for such keys at all say so in `rights`.
+A route's `Need` in `rights` decides whether such a key may use the route at all.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from cluster.machine.commands import JobGroup
 from cluster.machine.views import JobFilter
 
 ANY = "*"
-APART = "\x1f"  # in no name of a queue
+APART = "\x1f"  # A separator that cannot occur in a queue name.
 
 
 def queue_problem(queue: str) -> ProblemError | None:
-    """Why who asks has no business in this queue."""
+    """Returns the error to raise if the caller may not use this queue, and otherwise None."""
     who = WHO.get()
     if who.sees(queue):
         return None
@@ -38,33 +38,35 @@ def queue_problem(queue: str) -> ProblemError | None:
 
 
 def require_queue(queue: str) -> None:
-    """Raises the problem."""
+    """Raises ProblemError if the caller may not use this queue."""
     problem = queue_problem(queue)
     if problem is not None:
         raise problem
 
 
 def require_asked(queue: str) -> None:
-    """Raises the problem for a queue that a list is to be of; none is named: all that are seen."""
+    """Checks the queue filter of a list like `require_queue`. An empty filter is always allowed."""
     if queue:
         require_queue(queue)
 
 
 def only_own(wanted: JobFilter) -> JobFilter:
-    """Among the jobs that are for who asks, so that nobody looks through those of others for him.
-    Raises the problem as `require_asked`."""
+    """Narrows the filter to the caller's queues, so that the search skips other queues. Raises
+    ProblemError if the filter names a forbidden queue."""
     require_asked(wanted.queue)
     seen = WHO.get().seen
     return wanted if seen is None or wanted.queue else replace(wanted, queues=seen)
 
 
 def offered(queues: Sequence[str]) -> tuple[str, ...]:
-    """The queues that a worker serves: of "all", those of its key. Raises the problem."""
+    """Returns the queues that a worker serves, with `*` replaced by the queues of its key. Raises
+    ProblemError for a forbidden queue."""
     who = WHO.get()
     if who.queues and ANY in queues:
         if who.beginnings:
             raise ProblemError(
-                "forbidden", "this key is not for all queues: name those that the worker serves"
+                "forbidden",
+                "this key is not for all queues: name the queues that the worker serves",
             )
         return tuple(sorted(who.queues))
     named = tuple(map(own, queues))
@@ -74,14 +76,13 @@ def offered(queues: Sequence[str]) -> tuple[str, ...]:
 
 
 def sees_worker(services: Services, worker_id: int) -> bool:
-    """Whether the worker serves no queue but those of who asks. Nobody sees one that is not
-    there."""
+    """Whether the worker exists and serves only queues that the caller may use."""
     view = views.worker(services.raft.state, worker_id)
     return view is not None and all(map(WHO.get().sees, view.spec.queues))
 
 
 def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int | None]:
-    """None in place of live jobs and dead letters that are not for who asks."""
+    """Replaces the ids of live jobs and dead letters that the caller may not see with None."""
     who, state = WHO.get(), services.raft.state
     if not who.queues:
         return list(job_ids)
@@ -94,8 +95,8 @@ def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int |
 
 
 def apart(group: JobGroup) -> JobGroup:
-    """Unique keys of who knows some queues only are apart for each queue: they could find, and
-    replace, jobs of others."""
+    """Prefixes the unique keys with the queue if the caller's API key is queue-scoped. Otherwise
+    the caller could find and replace jobs in other queues."""
     if group.unique_keys is None or not WHO.get().queues:
         return group
     queue = group.spec.queue
@@ -107,19 +108,20 @@ def keys_apart(queue: str, key: str) -> str:
 
 
 def unique_key_of(queue: str, stored: str) -> str:
-    """A unique key as it was given."""
+    """Returns a stored unique key as the user gave it, without the queue prefix."""
     return stored.removeprefix(_beginning(queue)) if APART in stored else stored
 
 
 def request_key_of(key: str) -> str:
-    """The same for idempotency keys: nobody is told what another one was answered."""
+    """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
+    get another caller's stored response."""
     who = WHO.get()
     return f"{who.id}{APART}{key}" if who.queues else key
 
 
 def key_known_as(key: str) -> str:
-    """What the key of a workflow is in the cluster: a tenant's is apart from all others, and so is
-    that of a key for some queues."""
+    """Returns the stored form of a workflow's key. Each tenant and each queue-scoped API key has
+    its own namespace."""
     return own(key) if WHO.get().prefix or not key else request_key_of(key)
 
 
@@ -128,7 +130,7 @@ def key_as_given(known: str) -> str:
 
 
 def require_schedule(services: Services, schedule_id: str) -> None:
-    """Raises ProblemError for a schedule of a queue that is not for who asks."""
+    """Raises ProblemError if the schedule is in a queue that the caller may not use."""
     view = views.schedule(services.raft.state, schedule_id)
     if view is not None and not WHO.get().sees(view.spec.queue):
         raise ProblemError(

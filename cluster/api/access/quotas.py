@@ -1,4 +1,4 @@
-"""/v1/tenants: how much a tenant may have."""
+"""/v1/tenants: the quotas of tenants and their current usage."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class TenantAnswer(wire.TenantView):
 def _answer(
     services: Services, name: str, in_queues: tuple[int, int] | None = None
 ) -> TenantAnswer:
-    """`in_queues`: how many jobs are pending and how many run, if that is known."""
+    """Builds a tenant's response. `in_queues` gives its pending and running jobs, if already
+    counted."""
     state = services.raft.state
     if in_queues is None:
         in_queues = access_views.pending(state, name), access_views.running(state, name)
@@ -70,27 +71,32 @@ async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
 @routes.add(
     "GET",
     "/v1/tenants/{name}",
-    "Show the quotas of a tenant, and what it uses of them",
+    "Show a tenant's quotas and current usage",
     need=OPERATE_TENANT,
 )
 async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
     name, own = call.path("name"), WHO.get().tenant
     if own not in ("", name):
-        raise ProblemError("forbidden", f"this key is of {own}, and sees the quotas of that alone")
+        raise ProblemError(
+            "forbidden", f"this key belongs to the tenant {own} and can only see its quotas"
+        )
     return _answer(call.services, name)
 
 
 @routes.add(
     "PUT",
     "/v1/tenants/{name}",
-    "Say how much a tenant may have; what is there already stays",
+    "Set a tenant's quotas; existing jobs and schedules are kept",
     need=ADMIN,
 )
 async def put_tenant(call: Call[Quotas, Query]) -> TenantAnswer:
     name, asked = call.path("name"), call.body
     for field in ("jobs", "running", "schedules") if name == NO_TENANT else ():
         if getattr(asked, field) is not None:
-            text = f"{name} is what belongs to no tenant: limit its queues, or what is submitted"
+            text = (
+                f"{name} stands for everything without a tenant and cannot have this quota: "
+                "set limits on its queues, or a quota on submissions"
+            )
             raise refuse(f"/{field}", text)
     submissions = asked.submissions_per_minute or UNLIMITED
     row = Tenant(

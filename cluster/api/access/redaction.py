@@ -1,6 +1,6 @@
-"""Takes what jobs were given and returned out of an answer, for keys that may not see it.
+"""Removes payloads and outputs from responses for keys that may not see them.
 
-Works on the finished answer, whatever route it is of: what nobody has thought about stays hidden.
+This works on the finished response of any route, so a new route is redacted by default.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
 # Fields of a definition that become payloads: a command line, and the items of a workflow step.
 GIVEN_FIELDS = frozenset(("command", "each"))
 HIDDEN_HEADER = {"X-Quorate-Payloads": "hidden"}
-AT_ONCE_BYTES = 64 << 10  # larger answers are read in a thread
+AT_ONCE_BYTES = 64 << 10  # Larger responses are redacted in a thread.
 
 
 async def without_payloads(answer: web.StreamResponse) -> web.StreamResponse:
-    """The same answer with null in their place."""
+    """Replaces the payloads and outputs in a JSON response with null."""
     if not isinstance(answer, web.Response) or not isinstance(answer.body, bytes):
         return answer
     if answer.content_type != "application/json" or not answer.body:
@@ -45,9 +45,10 @@ def _hide(body: bytes) -> bytes:
 
 
 def hidden(value: Any) -> Any:
-    """A value of JSON with null in place of all that jobs were given and returned.
+    """Returns a JSON value with all payloads and outputs replaced by null.
 
-    It uses loops, because a comprehension would take a second stack frame for each level."""
+    It uses loops, because a comprehension would take a second stack frame for each level.
+    """
     if isinstance(value, list):
         items = []
         for inner in value:
@@ -56,7 +57,7 @@ def hidden(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     if isinstance(field := value.get("field"), str) and field in HIDDEN_FIELDS:
-        return {"field": field, "before": None, "after": None}  # what a change made of it
+        return {"field": field, "before": None, "after": None}  # An entry of a diff.
     fields = {}
     for name, inner in value.items():
         is_hidden = name in HIDDEN_FIELDS or (name in GIVEN_FIELDS and _is_given(name, inner))
@@ -73,12 +74,12 @@ def _is_given(name: str, value: Any) -> bool:
 
 
 def sees_choices() -> bool:
-    """A key that may submit a template has to know the choices of its parameters."""
+    """Whether the caller may see the choices of template parameters. Submitters need them."""
     who = WHO.get()
     return who.sees_payloads or "submit" in who.rights
 
 
 def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
-    """The parameter of a template with null in place of the values that it suggests."""
+    """Returns a template parameter with its suggested values replaced by null."""
     names = ("default", "example") if sees_choices() else ("default", "example", "choices")
     return {name: None if name in names else value for name, value in parameter.items()}

@@ -1,4 +1,4 @@
-"""What each role may do, and what a route can need: every route names one of these."""
+"""The rights of each role, and the permission requirements (`Need`) that routes declare."""
 
 from __future__ import annotations
 
@@ -15,34 +15,39 @@ ROLES: dict[Role, frozenset[Right]] = {
     "operator": frozenset(("read", "submit", "operate")),
     "admin": frozenset(("read", "submit", "work", "operate", "admin", "node")),
 }
-# Whether a key of this role sees payloads, outputs and logs unless it says otherwise.
+# Whether a key of this role sees payloads, outputs and logs by default.
 SEES_PAYLOADS: dict[Role, bool] = {
     "viewer": False, "submitter": True, "worker": True, "operator": False, "admin": True
 }  # fmt: skip
 
 
 class Need(NamedTuple):
-    """One of `rights` is enough. With `payloads` the key must see these, too. `by_queue`: also for
-    keys of some queues, as what it shows and changes belongs to one. `by_tenant`: also for
-    those of a whole tenant. `finishes`: also for a key that has ended meanwhile, so that no job is
-    lost by it."""
+    """The permissions that a route requires. The key must have one of `rights`.
+
+    * `payloads`: the key must also be allowed to see payloads.
+    * `by_queue`: queue-scoped keys are allowed, because the route works within a queue.
+    * `by_tenant`: keys that cover a whole tenant are allowed.
+    * `finishes`: expired keys are allowed, so that an expiry does not lose a running job.
+    """
 
     rights: tuple[Right, ...]
     payloads: bool = False
     by_queue: bool = False
     finishes: bool = False
-    submits: bool = False  # counts as a submission, which a tenant may have so many of
+    submits: bool = False  # The request counts against the submission quota.
     by_tenant: bool = False
-    reports: bool = False  # also for who was given the job while no key was asked for
-    tells_who: bool = False  # is open, and its answer says whose key it was shown
-    noted: str = ""  # what the audit trail calls it, where it is no command of the machine's
+    # Allows a worker without a key that got the job while no key was required.
+    reports: bool = False
+    tells_who: bool = False  # The route is open, and its response reveals whose key was sent.
+    # The action's name in the audit log, for actions that are not commands of the state machine.
+    noted: str = ""
 
     @property
     def is_open(self) -> bool:
         return self.rights == ("open",)
 
     def text(self) -> str:
-        """For the description of the API."""
+        """Describes the requirement in one sentence, for the OpenAPI document and for errors."""
         if self.is_open:
             return "Needs no key."
         roles = [role for role, rights in ROLES.items() if rights.intersection(self.rights)]
@@ -65,9 +70,11 @@ LEAVE = Need(("work", "operate"), by_queue=True, finishes=True)
 OPERATE = Need(("operate",))
 READ_TENANT = Need(("read",), by_tenant=True)
 OPERATE_TENANT = Need(("operate",), by_tenant=True)
-DEFINE_TENANT = Need(("operate", "work"), by_tenant=True)  # workers bring what is in their code
-DEFINE_QUEUE = Need(("operate", "work"), by_queue=True)  # The same, for work in the key's queues.
+# Workers send the definitions that their code declares.
+DEFINE_TENANT = Need(("operate", "work"), by_tenant=True)
+# Like DEFINE_TENANT, within the key's queues.
+DEFINE_QUEUE = Need(("operate", "work"), by_queue=True)
 OPERATE_QUEUE = Need(("operate",), by_queue=True)
 ADMIN = Need(("admin",))
 ADMIN_TENANT = Need(("admin",), by_queue=True)
-NODE = Need(("node",), payloads=True)  # pieces of history are no JSON that could be redacted
+NODE = Need(("node",), payloads=True)  # History chunks are not JSON and cannot be redacted.

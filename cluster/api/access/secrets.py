@@ -77,7 +77,7 @@ def _answer(services: Services, row: Secret) -> SecretView:
 def _sealed(request: web.Request, name: str, value: str) -> bytes:
     _require_private(request)
     if len(value) < SECRET_CHARACTERS_MIN or len(value.encode()) > SECRET_BYTES_MAX:
-        raise refuse("/value", "a secret has 8 characters at least, and 16 KiB at most")
+        raise refuse("/value", "a secret must have at least 8 characters and at most 16 KiB")
     try:
         return request.app[ENCRYPTION].seal(value.encode(), f"secret {name}")
     except CannotEncrypt as error:
@@ -85,15 +85,18 @@ def _sealed(request: web.Request, name: str, value: str) -> bytes:
 
 
 def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
-    """As the cluster knows it."""
+    """Returns the stored name of the requested secret, with the tenant's prefix."""
     name = call.path("name")
     if WHO.get().tenant and "." in name:
-        raise ProblemError("validation", "a secret is named without a tenant: it is yours")
+        raise ProblemError(
+            "validation",
+            "the name of a tenant's secret cannot contain a dot: the tenant is added automatically",
+        )
     return own(name)
 
 
 def _require_private(request: web.Request) -> None:
-    """What others could read on their way is no secret any more."""
+    """Raises ProblemError unless the request came over https or loopback."""
     if request.secure or scheme_of(request) == "https":
         return
     try:
@@ -118,7 +121,7 @@ async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
 @routes.add(
     "PUT",
     "/v1/secrets/{name}",
-    "Store a secret, another value for it, or the tasks that may use it",
+    "Create a secret, change its value, or set the tasks that may use it",
     need=ADMIN_TENANT,
     problems=("encryption_unavailable", "https_required", "feature_level", "unknown_secret"),
 )
@@ -135,7 +138,7 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
         await propose(call.services, SetSecret(name, box))
     row = access_views.secrets(call.services.raft.state).find(name)
     if row is None:
-        raise refusal(Rejected.UNKNOWN_SECRET)  # somebody has deleted it since
+        raise refusal(Rejected.UNKNOWN_SECRET)  # The secret was deleted in the meantime.
     return _answer(call.services, row)
 
 
@@ -164,7 +167,7 @@ async def delete_secret(call: Call[None, Query]) -> None:
     ),
 )
 async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
-    """For the worker that runs it, which keeps the values out of all that it reports."""
+    """The worker that runs the job calls this, and masks the values in everything it reports."""
     state, encryption = call.services.raft.state, call.request.app[ENCRYPTION]
     view = views.job(state, parse_job_id(call.path("job_id")))
     if view is None or not WHO.get().sees(view.spec.queue):
@@ -176,8 +179,9 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     if refused := explicit_in(payload) - granted:
         raise ProblemError(
             "unknown_secret",
-            f"the secret {min(refused)!r} is bound to other tasks than {view.spec.name!r}: list it "
-            f"too in `quorate secrets bind {min(refused)} --for ...`, and run the job again",
+            f"the secret {min(refused)!r} is bound to other tasks than "
+            f"{view.spec.name!r}: add this task with `quorate secrets bind {min(refused)} "
+            "--for ...`, and run the job again",
         )
     if not granted:
         return JobSecretsAnswer({})
@@ -282,11 +286,13 @@ def _value(services: Services, encryption: Encryption, name: str) -> str:
 
 
 def secret_value(services: Services, app: web.Application, name: str) -> str:
-    """For the node itself; "" if none is named. Raises ProblemError."""
+    """Returns a secret's value for the node's own use, or "" if `name` is empty. Raises
+    ProblemError."""
     return _value(services, app[ENCRYPTION], name) if name else ""
 
 
 def _prefix_for(queue: str) -> str:
-    """A job gets the secrets of its queue's tenant and no others, whoever has made it."""
+    """Returns the prefix of the queue's tenant. A job gets only that tenant's secrets, regardless
+    of who submitted it."""
     tenant = TENANT.match(queue)
     return prefix_of(tenant[1]) if tenant else ""

@@ -1,6 +1,7 @@
-"""/v1/sign-on and /v1/access/login: a token of somebody else's for a key of ours that soon ends.
+"""/v1/sign-on and /v1/access/login: single sign-on with OpenID Connect.
 
-So no later request waits for another server, and whatever is true of keys is true of these.
+An issuer's token is exchanged for a short-lived API key. Later requests therefore never wait for
+the issuer, and all rules for keys apply to sessions too.
 """
 
 from __future__ import annotations
@@ -63,14 +64,14 @@ class SignOnsAnswer(Struct):
 
 
 class StartQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`port`: where a command line on the browser's machine waits for the key."""
+    """`port` is the local port on the browser's machine where the CLI waits for the key."""
 
     sign_on: SignOnName
     port: Annotated[int, Meta(ge=1, le=65_535)] | None = None
 
 
 class ReturnQuery(Query, forbid_unknown_fields=False, frozen=True):
-    """What the issuer adds to the address, and perhaps more."""
+    """The parameters that the issuer adds to the redirect URL. Unknown parameters are ignored."""
 
     code: str = ""
     state: str = ""
@@ -79,7 +80,7 @@ class ReturnQuery(Query, forbid_unknown_fields=False, frozen=True):
 
 
 class _Attempt(Struct):
-    """What a browser keeps while its user is away at the issuer."""
+    """The state of a sign-on in progress, kept in a cookie while the user is at the issuer."""
 
     sign_on: str
     state: str
@@ -112,7 +113,12 @@ def _stored(services: Services, name: str) -> SignOn:
     return row
 
 
-@routes.add("GET", "/v1/sign-on", "List where people and programs may sign on", need=ADMIN)
+@routes.add(
+    "GET",
+    "/v1/sign-on",
+    "List the OpenID Connect issuers that users and programs can sign on with",
+    need=ADMIN,
+)
 async def list_sign_ons(call: Call[None, Query]) -> SignOnsAnswer:
     rows = sorted(views.sign_ons(call.services.raft.state).rows(), key=lambda row: row.name)
     return SignOnsAnswer([_answer(row) for row in rows])
@@ -121,13 +127,13 @@ async def list_sign_ons(call: Call[None, Query]) -> SignOnsAnswer:
 @routes.add(
     "PUT",
     "/v1/sign-on/{name}",
-    "Let people and programs sign on with an issuer of OpenID Connect",
+    "Add or replace an OpenID Connect issuer for single sign-on",
     need=ADMIN,
     places={"name": SignOnName},
     problems=("issuer_unavailable", "feature_level"),
 )
 async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
-    """The issuer is asked first, so that a wrong address changes nothing."""
+    """The cluster contacts the issuer first, so a wrong URL changes nothing."""
     asked = call.body
     for number, grant in enumerate(asked.grants):
         require_tenant(grant.tenant or "", f"/grants/{number}/tenant")
@@ -149,7 +155,7 @@ async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
 @routes.add(
     "DELETE",
     "/v1/sign-on/{name}",
-    "Let nobody sign on there any more; keys that were given stay until they end",
+    "Remove an issuer; keys that it granted stay valid until they expire",
     need=ADMIN,
     problems=("unknown_sign_on",),
 )
@@ -160,23 +166,23 @@ async def delete_sign_on(call: Call[None, Query]) -> None:
 @routes.add(
     "POST",
     "/v1/access/login",
-    "Get a key for a token of an issuer that this cluster knows",
+    "Exchange a token from a configured issuer for an API key",
     need=OPEN,
     status=201,
     problems=("unauthorized", "forbidden", "issuer_unavailable"),
 )
 async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
-    said = _unchecked(call.body.token)
-    audience = said.get("aud")
+    unverified = _unchecked(call.body.token)
+    audience = unverified.get("aud")
     meant_for = audience if isinstance(audience, list) else [audience]
     fitting = [
         row
         for row in views.sign_ons(call.services.raft.state).rows()
-        if row.issuer == said.get("iss") and row.client_id in meant_for
+        if row.issuer == unverified.get("iss") and row.client_id in meant_for
     ]
     if not fitting:
         raise refused(
-            f"this cluster knows no issuer {said.get('iss')!r:.200} for {audience!r:.200}: an "
+            f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: an "
             "admin can add it with `quorate access sign-on`"
         )
     return await _admit(call, fitting[0], call.body.token, None)
@@ -185,7 +191,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
 @routes.add(
     "GET",
     "/v1/access/login",
-    "Send a browser to the issuer, to sign on there",
+    "Redirect a browser to the issuer to sign on",
     need=OPEN,
     status=302,
     local=True,
@@ -232,7 +238,7 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
 @routes.add(
     "GET",
     "/v1/access/return",
-    "Where the issuer sends a browser back to; it gets its key",
+    "Complete a browser's sign-on (the OAuth redirect URI) and give it a key",
     need=OPEN,
     status=302,
     problems=("bad_request", "unauthorized", "forbidden", "issuer_unavailable"),
@@ -241,19 +247,19 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
     query, attempt = call.query, _attempt(call.request)
     if query.error:
         told = f"{query.error:.100}: {query.error_description:.300}"
-        raise ProblemError("bad_request", f"the issuer let nobody in: {told}")
+        raise ProblemError("bad_request", f"the issuer refused the sign-on: {told}")
     state = query.state.encode(errors="replace")  # `compare_digest` takes ASCII texts only.
     if attempt is None or not secrets.compare_digest(attempt.state.encode(), state):
         raise ProblemError(
             "bad_request",
-            "this sign-on was not begun in this browser, or too long ago: begin again",
+            "this sign-on has expired or was not begun in this browser: sign on again",
         )
     row = _stored(call.services, attempt.sign_on)
     secret = secret_value(call.services, call.request.app, row.client_secret)
     fields = {"code": query.code, "code_verifier": attempt.verifier, "redirect_uri": attempt.back}
     token = await call.kept(Issuers).redeem(row, secret, fields)
     made = await _admit(call, row, token, attempt.nonce)
-    # Behind the # it is sent to nobody; the page takes it out of the address.
+    # Browsers never send the fragment to a server. The dashboard removes it from the URL.
     place = f"http://127.0.0.1:{attempt.port}/?key=" if attempt.port else "/#key="
     response = web.Response(status=302, headers={"Location": place + made.key, **PRIVATE})
     response.del_cookie(COOKIE, path="/v1/access")
@@ -261,20 +267,20 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
 
 
 async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | None) -> FurtherKey:
-    """A key for the owner of the token. Raises ProblemError."""
+    """Verifies the token and creates a session key for its owner. Raises ProblemError."""
     services = call.services
     require_on(services)
     now_ms = services.clock.now_ms()
     claims = await call.kept(Issuers).claims(row, token, now_ms // 1000)
     if nonce is not None and claims.get("nonce") != nonce:
-        raise refused("this token was made for another sign-on: begin again")
+        raise refused("this token was issued for another sign-on attempt: sign on again")
     name = _name(claims)
     grant = granted(row, claims)
     if grant is None:
         raise ProblemError(
             "forbidden",
-            f"{name} is known to {row.name}, and may do nothing here: an admin can change that "
-            "with `quorate access sign-on`",
+            f"{name} is known to {row.name}, but has no role in this cluster: an admin "
+            "can grant one with `quorate access sign-on`",
         )
     secret = new_secret(key_id := new_key_id())
     key = Key(
@@ -295,7 +301,7 @@ async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | Non
 
 
 def _name(claims: dict[str, Any]) -> str:
-    """For people who read it later."""
+    """Picks a readable name for the session key from the token's claims."""
     for claim in ("email", "preferred_username", "sub"):
         text = str(claims.get(claim) or "").strip()
         if text and text.isprintable():
@@ -304,15 +310,15 @@ def _name(claims: dict[str, Any]) -> str:
 
 
 def _unchecked(token: str) -> dict[str, Any]:
-    """What a token says of itself: only to find out who can look at its signature."""
+    """Returns a token's claims without verifying them. Use them only to find the issuer."""
     try:
         part = token.split(".")[1]
-        said = json.loads(urlsafe_b64decode(part + "=" * (-len(part) % 4)))
+        unverified = json.loads(urlsafe_b64decode(part + "=" * (-len(part) % 4)))
     except (IndexError, ValueError, RecursionError):
-        said = None
-    if not isinstance(said, dict):
-        raise refuse("/token", "this is no JWT: three parts with dots between them")
-    return said
+        unverified = None
+    if not isinstance(unverified, dict):
+        raise refuse("/token", "this token is not a JWT, which has three parts separated by dots")
+    return unverified
 
 
 def _attempt(request: web.Request) -> _Attempt | None:

@@ -1,7 +1,8 @@
-"""What a tenant sees of the audit trail: the changes made by its keys and to its things.
+"""Filters the audit log for a tenant: it sees changes made with its keys or to its resources.
 
-An entry does not say whose it is, so this follows from its words, as each noun declares them. The
-numbers and digests of the chain would tell how much others do, and are left out.
+An entry has no tenant field, so the tenant is inferred from the entry's text, using the target
+words that each resource type declares. Entry numbers and digests are omitted, because they would
+reveal how active other tenants are.
 """
 
 from __future__ import annotations
@@ -28,20 +29,21 @@ from cluster.machine.audit.trail import NULL, Entry
 from cluster.machine.nouns import NOUNS
 from cluster.machine.state import State
 
-# Before the names that tenants gave, and before those of tenants.
+# The words in a target that precede a tenant's resource name (THINGS) or a tenant name (TENANTS).
 THINGS = "|".join(words for noun in NOUNS for words in noun.of_tenants)
 TENANTS = [words for noun in NOUNS for words in noun.tenants]
-NAMES = ("queue", "queues", "subject", "notify")  # what holds names of a tenant's things
+# The fields that hold names of a tenant's resources.
+NAMES = ("queue", "queues", "subject", "notify")
 QUEUE = b'"queue":"'
 MARK_BYTES = 16
-LOOKED_AT = 50  # in one go
+SCAN_BATCH = 50  # The entries scanned between chances to yield to the event loop.
 
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class Words:
-    """By which the entries of one tenant are known."""
+    """Recognizes the audit entries of one tenant."""
 
     def __init__(self, tenant: str, keys: Keys) -> None:
         self._tenant, self._prefix, self._bytes = tenant, prefix_of(tenant), tenant.encode()
@@ -49,12 +51,13 @@ class Words:
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
         self._thing = re.compile(f"^({THINGS}) {re.escape(self._prefix)}")
         self._whole = {f"{words} {tenant}" for words in TENANTS}
-        # Inside of a text a quotation mark has a backslash before it, so these are fields.
+        # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
         self._key = f'"tenant":"{tenant}"'.encode()
         self._queue = QUEUE + self._prefix.encode()
 
-    def tell_of(self, entry: Entry) -> bool:
-        """Most are another one's, and do not even have its name."""
+    def matches(self, entry: Entry) -> bool:
+        """Whether the entry belongs to the tenant. Cheap substring checks reject most entries
+        first."""
         return (
             self._tenant in entry.by
             or self._tenant in entry.target
@@ -64,16 +67,16 @@ class Words:
         ) and self._is_own(entry)
 
     def _is_own(self, entry: Entry) -> bool:
-        said = entry.before + entry.after
-        queues = said.count(self._queue)
-        if said.count(QUEUE) > queues:  # it came from the queue of another one, or went there
+        change = entry.before + entry.after
+        queues = change.count(self._queue)
+        if change.count(QUEUE) > queues:  # The change involves another tenant's queue.
             return False
         return (
             self._is_by(entry.by)
             or self._thing.match(entry.target) is not None
             or entry.target in self._whole
             or queues > 0
-            or self._key in said
+            or self._key in change
         )
 
     def _is_by(self, signature: str) -> bool:
@@ -81,7 +84,7 @@ class Words:
         return key_id.startswith(self._prefix) or key_id in self._keys
 
     def shown(self, entry: Entry) -> Entry:
-        """With the names that the tenant gave."""
+        """Returns the entry with the tenant's prefix removed from all names."""
         name, _, key_id = entry.by.rpartition(" (")
         return replace(
             entry,
@@ -91,10 +94,10 @@ class Words:
             after=self._without_prefix(entry.after),
         )
 
-    def _without_prefix(self, said: bytes) -> bytes:
-        fields: Any = msgspec.json.decode(said)
+    def _without_prefix(self, change: bytes) -> bytes:
+        fields: Any = msgspec.json.decode(change)
         if not isinstance(fields, dict):
-            return said
+            return change
         for name in fields.keys() & NAMES:
             value = fields[name]
             if isinstance(value, str):
@@ -105,8 +108,8 @@ class Words:
 
 
 def without_prefix(definition: bytes) -> bytes:
-    """As who asks would write it: its id and its queue are without the tenant, and so are those of
-    jobs that follow."""
+    """Removes the caller's tenant prefix from the id and queue of a definition and its follow-up
+    jobs."""
     if not WHO.get().prefix or definition == NULL:
         return definition
     fields = _fields_of(definition)
@@ -118,17 +121,17 @@ def without_prefix(definition: bytes) -> bytes:
 
 
 def newest_first(state: State) -> Iterator[Entry]:
-    """The trail, and what has left it since."""
+    """Yields the audit log, newest first, and then the older entries that are kept per tenant."""
     yield from list(views.audit(state).rows())[::-1]
     yield from list(access_views.audit_shares(state).rows())[::-1]
 
 
 async def signed_page(services: Services, tenant: str, limit: int, before: int) -> list[Entry]:
-    """The next entries that people of a tenant made, "": of none, with numbers below `before` (0:
-    from the newest)."""
+    """Returns up to `limit` entries made with a tenant's keys, with numbers below `before`. The
+    tenant "" selects keys without a tenant, and `before=0` starts at the newest entry."""
     found, slices = list[Entry](), Slices(services.clock)
     for place, entry in enumerate(newest_first(services.raft.state)):
-        if place % LOOKED_AT == 0:
+        if place % SCAN_BATCH == 0:
             await slices.step()
         if len(found) >= limit:
             break
@@ -140,23 +143,24 @@ async def signed_page(services: Services, tenant: str, limit: int, before: int) 
 async def own_page(
     services: Services, tenant: str, limit: int, cursor: str
 ) -> tuple[list[Entry], str | None]:
-    """Its next entries, newest first, and the cursor behind them."""
+    """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
     state, slices = services.raft.state, Slices(services.clock)
     words, opening = Words(tenant, views.keys(state)), views.opening(state)
     secret = opening.node_secret if opening is not None else b""
 
     def mark_of(entry: Entry) -> bytes:
-        """What names the entry to all nodes, and tells nobody its place in the chain."""
+        """Returns a cursor value that is the same on all nodes and hides the entry's number."""
         return blake2b(entry.digest, key=secret, digest_size=MARK_BYTES).digest()
 
     last = place_in(cursor, b"e", bytes) if cursor else b""
     found: list[Entry] = []
     for place, entry in enumerate(newest_first(state)):
-        if place % LOOKED_AT == 0:
+        if place % SCAN_BATCH == 0:
             await slices.step()
-        if len(found) > limit or entry.deleted_tenant == tenant:  # what is older was another one's
+        # Older entries belong to a deleted tenant with the same name.
+        if len(found) > limit or entry.deleted_tenant == tenant:
             break
-        if not words.tell_of(entry):
+        if not words.matches(entry):
             continue
         if not last:
             found.append(entry)

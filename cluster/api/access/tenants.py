@@ -1,8 +1,8 @@
-"""Names inside of a tenant: `mail` there is `red.mail` in the cluster.
+"""Adds and removes a tenant's name prefix: `mail` in the tenant `red` is stored as `red.mail`.
 
-Translated where requests are read and answers are written, so that nothing below knows of tenants:
-a field in every row would be a leak wherever one check is forgotten.
-Who belongs to none sees the whole names.
+Names are translated where requests are read and responses are written, so lower layers need not
+know about tenants. A tenant field in every row would leak data wherever one check was forgotten. A
+caller without a tenant sees the full names.
 """
 
 from __future__ import annotations
@@ -14,25 +14,28 @@ from cluster.machine.access.own_tasks import OF_TENANT, named, told
 
 
 def require_tenant(name: str, pointer: str) -> None:
-    """Raises ProblemError for the one that nobody can belong to."""
+    """Raises ProblemError for the reserved tenant name, which no key can belong to."""
     if name == NO_TENANT:
-        text = f"{name} is what belongs to no tenant: leave this out, and name queues if need be"
+        text = (
+            f"{name} is reserved for everything without a tenant: leave the tenant out, and "
+            "limit the key to queues if needed"
+        )
         raise refuse(pointer, text)
 
 
 def own(name: str) -> str:
-    """A name that a request says, as the cluster knows it; an empty one stays."""
+    """Adds the caller's tenant prefix to a name from a request. An empty name stays empty."""
     prefix = WHO.get().prefix
     return prefix + name if name else name
 
 
 def shown_task(name: str) -> str:
-    """A task as settings name it, or another subject of theirs, as who asks knows it."""
+    """Converts the stored name of a task, or of another subject of a setting, for the caller."""
     if OF_TENANT not in name:
         return shown(name)
     return told(name.removeprefix(named(WHO.get().tenant, "")))
 
 
 def shown(name: str) -> str:
-    """The other way."""
+    """Removes the caller's tenant prefix from a stored name. This is the inverse of `own`."""
     return name.removeprefix(WHO.get().prefix)

@@ -1,4 +1,4 @@
-"""What a tenant uses of its quotas, and the refusals of what would be more."""
+"""Measures a tenant's usage and refuses requests that would exceed its quotas."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from quorate.wire.tenants import SUBMISSIONS_MAX
 
 MINUTE_S = 60.0
 UNLIMITED = COUNT_MAX
-SHARED_MAX = 50  # alerts, or channels, of a tenant
-ADDRESSES_MAX = 500  # of a tenant: check-ins, or hooks
+SHARED_MAX = 50  # The most alerts, and the most channels, per tenant.
+ADDRESSES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
 
 
 def pending(services: Services, tenant: str) -> int:
-    """Jobs that wait in all queues of a tenant."""
+    """Counts the pending jobs in all queues of a tenant."""
     return access_views.pending(services.raft.state, tenant)
 
 
@@ -43,7 +43,8 @@ def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) 
 
 
 def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
-    """For so many more pending jobs of a tenant; None where he may have any number."""
+    """Returns the quota check for `count` more pending jobs, or None if the tenant has no such
+    quota."""
     maximum = views.tenant(services.raft.state, who.tenant).jobs_max
 
     def room() -> int:
@@ -56,7 +57,7 @@ def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
 
 @asynccontextmanager
 async def room_for_schedule(services: Services) -> AsyncIterator[None]:
-    """For who is about to make one. Raises ProblemError if a tenant has all that it may have."""
+    """Reserves quota for one new schedule. Raises ProblemError if the tenant's quota is used up."""
     tenant = WHO.get().tenant
     maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
 
@@ -73,7 +74,8 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
 
 
 def require_few(what: str, name: str, names: Iterable[str], most: int = SHARED_MAX) -> None:
-    """Raises ProblemError if a tenant would have too many of something that all share."""
+    """Raises ProblemError if adding `name` would give the tenant more than `most` of these
+    resources."""
     who = WHO.get()
     own = {each for each in names if each.startswith(who.prefix)} if who.tenant else set()
     if len(own) >= most and name not in own:
@@ -81,12 +83,13 @@ def require_few(what: str, name: str, names: Iterable[str], most: int = SHARED_M
 
 
 def submissions_max(row: Tenant) -> int:
-    """Of each key, a minute."""
+    """Returns the most submissions that each key may send per minute."""
     return row.submissions_max or SUBMISSIONS_MAX
 
 
 class Submissions:
-    """What each key, and each tenant, has submitted lately, as this leader counts it."""
+    """Counts the submissions per key and the bytes per tenant in the current minute, on this
+    leader."""
 
     def __init__(self) -> None:
         self._requests: defaultdict[str, int] = defaultdict(int)
@@ -94,14 +97,15 @@ class Submissions:
         self._until_s = 0.0
 
     def count(self, services: Services, who: Principal, size: int) -> None:
-        """A request with so many bytes. Raises ProblemError if it is too much for this minute."""
+        """Counts a request of `size` bytes. Raises ProblemError if it exceeds this minute's
+        quota."""
         self.require(services, who, size)
         self.book(who, size)
 
     def require(self, services: Services, who: Principal, size: int) -> None:
-        """Raises ProblemError if one more would be too much."""
+        """Raises ProblemError if one more request of `size` bytes would exceed a quota."""
         if not who.id:
-            return  # nobody is asked for a key, or not yet
+            return  # Callers without a key have no quota.
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._until_s:
             self._requests.clear()
@@ -110,9 +114,9 @@ class Submissions:
         row = views.tenant(services.raft.state, who.tenant or NO_TENANT)
         maximum = row.submissions_max or SUBMISSIONS_MAX
         if self._requests[who.counted_as] >= maximum:
-            raise self._late("submissions_per_minute", maximum, who, "this key has used them")
+            raise self._late("submissions_per_minute", maximum, who, "this key has reached it")
         if row.bytes_max and (sent := self._bytes[who.tenant]) + size > row.bytes_max:
-            told = f"{sent} were sent, and this request has {size}"
+            told = f"{sent} bytes were sent this minute, and this request has {size}"
             raise self._late("bytes_per_minute", row.bytes_max, who, told)
 
     def book(self, who: Principal, size: int) -> None:
@@ -121,7 +125,7 @@ class Submissions:
             self._bytes[who.tenant] += size
 
     def take_back(self, who: Principal, size: int) -> None:
-        """A booked request is counted elsewhere."""
+        """Reverses `book` for a request that will be counted elsewhere."""
         if who.id:
             self._requests[who.counted_as] -= 1
             self._bytes[who.tenant] -= size

@@ -1,2 +1,2 @@
-"""The page that every node shows in a browser, and what only such a page would ask: numbers over
-time, and a stream of changed numbers."""
+"""The web dashboard that every node serves, and the routes that mainly it uses: time series and a
+stream of live counts. The page itself is in `static` and uses only the public API."""

@@ -1,7 +1,7 @@
-"""/ in a browser: files that use the public API and nothing else.
+"""Serves the dashboard's static files.
 
-Texts of users are never markup there, and the policy says so to the browser: no script but these,
-no place that turns text into elements, no connection but to this node.
+User text is never treated as markup. The Content Security Policy enforces this: it allows only
+these scripts, no HTML injection sinks, and connections only to this node.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PARTS = frozenset(file.name for file in STATIC.iterdir() if file.suffix in (".js
 @routes.add(
     "GET",
     "/",
-    "Show the dashboard to a browser; nothing to others",
+    "Serve the dashboard to browsers; other clients get 404",
     need=OPEN,
     gives="text/html",
     local=True,
@@ -49,18 +49,18 @@ async def get_page(call: Call[None, Query]) -> web.Response:
 
 
 @routes.add(
-    "GET", "/answer/{link}", "The page that links to questions lead to", need=OPEN,
+    "GET", "/answer/{link}", "Serve the page on which a person answers a job's question", need=OPEN,
     gives="text/html", local=True,
 )  # fmt: skip
 async def get_answer_page(call: Call[None, Query]) -> web.Response:
-    """It asks for the question by itself: opening it changes nothing."""
+    """The page loads the question itself. Opening the page changes nothing."""
     return file_response(call.request, ANSWER, SECURITY)
 
 
 @routes.add(
     "GET",
     "/dashboard/{file}",
-    "Parts of the dashboard",
+    "Serve a script, style sheet or icon of the dashboard",
     need=OPEN,
     gives="text/*",
     local=True,
@@ -69,5 +69,5 @@ async def get_answer_page(call: Call[None, Query]) -> web.Response:
 async def get_part(call: Call[None, Query]) -> web.Response:
     name = call.path("file")
     if name not in PARTS:
-        raise ProblemError("not_found", "the page has no such part")
+        raise ProblemError("not_found", "the dashboard has no file with this name")
     return file_response(call.request, STATIC / name, SECURITY)

@@ -1,4 +1,4 @@
-"""/v1/stats/series: what happened over time, as the asked node counted it."""
+"""/v1/stats/series: time series of job counts, as recorded by the node that responds."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ from quorate.wire.base import Time
 routes = Routes("stats")
 
 ASK_SECONDS = 2.0
-ASK_EVERY_MS = 60_000  # the others may know no more
+# Limits how often peers are asked, because they may have no older data either.
+ASK_EVERY_MS = 60_000
 
 
 class SeriesAnswer(Struct):
-    """`at` is when the newest step began; lists have the oldest step first. What happened is
-    counted in each step, `pending` and `running` at its end. null: the node does not know."""
+    """Job counts per time step, oldest first. `at` is the start of the newest step. `pending` and
+    `running` are measured at the end of a step, and the other lists count events within it. A value
+    is null if the node has no data for that step."""
 
     step_seconds: int
     at: Time | None
@@ -41,16 +43,16 @@ class SeriesAnswer(Struct):
 
 
 class QueueSeriesAnswer(Struct):
-    """How many jobs waited in each of the fullest queues: one number for every ten seconds, for the
-    last five minutes."""
+    """The number of waiting jobs in each of the fullest queues, every ten seconds for the last five
+    minutes."""
 
     step_seconds: int
     queues: dict[str, list[int]]
 
 
 class SeriesQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
-    """`span`: an hour in steps of ten seconds, or two days in minutes. `own`: ask no other node for
-    what this one lacks."""
+    """`span` is one hour in steps of ten seconds, or two days in steps of one minute. With `own`,
+    the node does not fetch missing data from other nodes."""
 
     span: Literal["hour", "days"] = "hour"
     own: bool = False
@@ -59,8 +61,8 @@ class SeriesQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
 _decode = msgspec.json.Decoder(SeriesAnswer).decode
 
 
-class _Asked:
-    """When the others were asked for their past."""
+class _FetchThrottle:
+    """Tracks when this node may next fetch older data from its peers."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -70,14 +72,14 @@ class _Asked:
 @routes.add(
     "GET",
     "/v1/stats/series",
-    "Count what happened in each step of the last hour or two days",
+    "Get job counts over the last hour or two days, as a time series",
     need=READ,
 )
 async def get_series(call: Call[None, SeriesQuery]) -> SeriesAnswer:
     services, query = call.services, call.query
     is_coarse, now_ms = query.span == "days", services.clock.now_ms()
     at_ms, points = services.series.read(now_ms, is_coarse=is_coarse)
-    if points[0] is None and not query.own and await _learn(call):
+    if points[0] is None and not query.own and await _fetch_from_peers(call):
         at_ms, points = services.series.read(now_ms, is_coarse=is_coarse)
     step_ms = MINUTE_MS if is_coarse else STEP_MS
     columns = {
@@ -90,7 +92,7 @@ async def get_series(call: Call[None, SeriesQuery]) -> SeriesAnswer:
 @routes.add(
     "GET",
     "/v1/stats/series/queues",
-    "Count what waited in each queue during the last five minutes",
+    "Get the number of waiting jobs per queue over the last five minutes",
     need=READ,
 )
 async def get_queue_series(call: Call[None, ClusterQuery]) -> QueueSeriesAnswer:
@@ -98,9 +100,10 @@ async def get_queue_series(call: Call[None, ClusterQuery]) -> QueueSeriesAnswer:
     return QueueSeriesAnswer(STEP_MS // 1000, services.series.queues(services.clock.now_ms()))
 
 
-async def _learn(call: Call[None, SeriesQuery]) -> bool:
-    """A node that joined or got a snapshot has no past of its own: the others tell theirs."""
-    services, span, asked = call.services, call.query.span, call.kept(_Asked)
+async def _fetch_from_peers(call: Call[None, SeriesQuery]) -> bool:
+    """Fetches older data from the peers, which a node lacks after it has joined or installed a
+    snapshot. Returns whether any data was added."""
+    services, span, asked = call.services, call.query.span, call.kept(_FetchThrottle)
     async with asked.lock:
         now_ms = services.clock.monotonic_ms()
         if now_ms < asked.next_ms[span]:
@@ -111,8 +114,8 @@ async def _learn(call: Call[None, SeriesQuery]) -> bool:
         sent = call.request.headers
         shown = {name: sent[name] for name in KEY_HEADERS if name in sent}
         for url in _others(services):
-            if (told := await _ask(session, url, span, shown)) is not None:
-                _put(ring, told)
+            if (remote := await _ask(session, url, span, shown)) is not None:
+                _put(ring, remote)
         return ring.known_from != before
 
 
@@ -131,14 +134,14 @@ async def _ask(
         ) as answer:
             return _decode(await answer.read()) if answer.status == 200 else None
     except (aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError):
-        return None  # down, or of a release without this
+        return None  # The peer is down, or its release lacks this route.
 
 
-def _put(ring: Ring, told: SeriesAnswer) -> None:
-    if told.at is None or told.step_seconds * 1000 != ring.step_ms:
+def _put(ring: Ring, remote: SeriesAnswer) -> None:
+    if remote.at is None or remote.step_seconds * 1000 != ring.step_ms:
         return
-    at_ms = round(told.at.timestamp() * 1000)
-    columns = [getattr(told, name) for name in Point._fields]
+    at_ms = round(remote.at.timestamp() * 1000)
+    columns = [getattr(remote, name) for name in Point._fields]
     rows = zip(*columns, strict=True)
     points = [None if None in row else Point(*row) for row in rows]
     ring.put_before(at_ms // ring.step_ms, points)

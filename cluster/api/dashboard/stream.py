@@ -1,9 +1,9 @@
-"""/v1/stats/stream: the counts of the cluster, whenever they have changed, as server-sent events.
+"""/v1/stats/stream: sends the cluster's counts as server-sent events whenever they change.
 
-An event carries counts, never jobs, so it costs the same at any load; all readers share its text.
-Its id is the log index. A browser that comes back names the last one it saw, to whatever node: that
-one answers once it has come as far, so numbers never go back. Who reads too slowly for what has
-changed is told to start over, instead of keeping it in memory.
+An event carries counts, never jobs, so its cost does not depend on the load. All readers share its
+bytes. The event id is the log index. A browser that reconnects to any node sends the last id it
+saw, and that node first catches up to the id, so counts do not go backwards. A reader that is too
+slow is told to reload, which bounds the memory used.
 """
 
 from __future__ import annotations
@@ -25,15 +25,17 @@ from cluster.machine.durable.questions import questions
 routes = Routes("stats")
 
 EVERY_SECONDS = 0.5
-SILENT_SECONDS = 15.0  # then a comment says that the stream lives
-WAITING_MAX = 20  # events, ten seconds of them
-LIFE_SECONDS = 600.0  # then the browser comes again, and shows its key again
-BEHIND_SECONDS = 2.0  # how long a node may take to come as far as the reader has seen
-LAST_EVENT = Header("Last-Event-ID", "The last event that was seen, at any node")
+SILENT_SECONDS = 15.0  # The interval of keep-alive comments.
+WAITING_MAX = 20  # The most events buffered per reader (ten seconds).
+LIFE_SECONDS = 600.0  # After this time the browser must reconnect and authenticate again.
+BEHIND_SECONDS = 2.0  # The longest wait for this node to catch up with the reader's last event.
+LAST_EVENT = Header(
+    "Last-Event-ID", "The id of the last event that the client received from any node"
+)
 HEADERS = {
     "Content-Type": "text/event-stream; charset=utf-8",
     "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",  # nginx would keep the events to itself
+    "X-Accel-Buffering": "no",  # Otherwise nginx buffers the events.
 }
 RELOAD = b"event: reload\ndata: {}\n\n"
 
@@ -41,7 +43,7 @@ Counts = dict[str, Any]
 
 
 def counts_of(services: Services) -> Counts:
-    """What an event tells: the cluster as this node has it."""
+    """Returns the cluster's counts from this node's state."""
     raft = services.raft
     state = raft.state
     return {
@@ -63,7 +65,7 @@ def event(index: int, counts: Counts) -> bytes:
 
 
 class Reader:
-    """One browser. `events` ends with None."""
+    """The event buffer of one connected browser. None in `events` marks the end of the stream."""
 
     def __init__(self) -> None:
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
@@ -80,7 +82,7 @@ class Reader:
 
 
 class CountsStream:
-    """Looks at the counts for as long as somebody reads."""
+    """Polls the counts and publishes changes while at least one reader is connected."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -91,15 +93,17 @@ class CountsStream:
 
     @contextlib.contextmanager
     def reader(self) -> Iterator[Reader]:
-        """Begins with all counts; later events have those that have changed."""
+        """Registers a reader. Its first event has all counts, and later events have only
+        changes."""
         reader, now = Reader(), counts_of(self._services)
-        # What is news to those who read already is told to all again: it may pass before the next
-        # look, and only this reader would never hear of that.
-        for name in self._news(now):
+        # Mark the counts that changed since the last poll as unknown, so that they are sent again.
+        # If such a count changed back before the next poll, the new reader would otherwise miss
+        # that.
+        for name in self._changes(now):
             self._known.pop(name, None)
         if self._task is None and not self._is_closed:
             self._known = now
-            self._task = asyncio.create_task(self._look())
+            self._task = asyncio.create_task(self._poll())
         reader.tell(event(self._services.raft.applied_index, now))
         if self._is_closed:
             reader.tell(None)
@@ -112,12 +116,12 @@ class CountsStream:
                 self._task.cancel()
                 self._task = None
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         silent_s = 0.0
         while True:
             await asyncio.sleep(EVERY_SECONDS)
             now = counts_of(self._services)
-            changed = self._news(now)
+            changed = self._changes(now)
             self._known = now
             silent_s = 0.0 if changed else silent_s + EVERY_SECONDS
             if changed:
@@ -126,19 +130,19 @@ class CountsStream:
                 silent_s = 0.0
                 self._publish(b": nothing has changed\n\n")
 
-    def _news(self, now: Counts) -> Counts:
+    def _changes(self, now: Counts) -> Counts:
         known = self._known
         return {name: now[name] for name in now if name not in known or now[name] != known[name]}
 
     def _publish(self, text: bytes | None) -> None:
-        """A reader that is late was told its last word."""
+        """Sends an event to all readers, and drops the readers that have been told to reload."""
         for reader in [*self._readers]:
             reader.tell(text)
             if reader.is_late:
                 self._readers.discard(reader)
 
     async def close(self, app: web.Application) -> None:
-        """The node stops: browsers go to another one."""
+        """Ends all streams when the node stops, so that browsers reconnect."""
         self._is_closed = True
         self._publish(None)
 
@@ -161,15 +165,16 @@ def prepare(app: web.Application, services: Services) -> None:
     local=True,
 )
 async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
-    """After the event `reload` connect again: more has changed than is kept for a slow reader."""
+    """After a `reload` event, connect again. It means that the client read too slowly and missed
+    changes."""
     response, loop = web.StreamResponse(headers=HEADERS), asyncio.get_running_loop()
-    if call.request.method == "HEAD":  # what followed would be read as the next answer
+    if call.request.method == "HEAD":  # A body would be read as the next response.
         return response
-    await _come_as_far(call)
+    await _catch_up(call)
     ends_s = loop.time() + LIFE_SECONDS
     with call.request.app[STREAM].reader() as reader:
         await response.prepare(call.request)
-        with contextlib.suppress(ConnectionError):  # closed, or the browser is gone
+        with contextlib.suppress(ConnectionError):  # The browser has disconnected.
             while (text := await reader.events.get()) is not None:
                 await response.write(text)
                 if loop.time() >= ends_s:
@@ -177,8 +182,9 @@ async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
     return response
 
 
-async def _come_as_far(call: Call[None, Query]) -> None:
-    """A restored cluster may have fewer entries than its reader has seen, so not for ever."""
+async def _catch_up(call: Call[None, Query]) -> None:
+    """Waits until this node has applied the reader's last event. The wait is limited, because a
+    restored cluster may have fewer log entries than the reader has seen."""
     seen, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft
     if not (seen.isascii() and seen.isdigit() and len(seen) < 19):
         return

@@ -1,8 +1,8 @@
-"""/v1/hooks: addresses at which others tell what has happened, and the job that each delivery
-starts, once.
+"""/v1/hooks: inbound webhooks. Each delivery starts one job.
 
-The sender hears 200 when a majority of disks has the job. Whoever delivers again is told the same.
-A delivery that starts no job is counted with its reason, whether it is refused or gets 200.
+The sender gets 200 once a majority of the nodes has the job on disk, and also for a repeated
+delivery. A delivery that starts no job is counted with its reason, whether it is refused or gets
+200.
 """
 
 from __future__ import annotations
@@ -55,8 +55,10 @@ from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.job_fields import AddressName
 from quorate.wire.parsing.secret_addresses import OWN_REFERENCE, filled
 
-KNOWN_MS = 7 * 86_400_000  # senders try again for three days at most
-KEY = "\x1dhook"  # begins the keys of deliveries; those that users give are printable
+# How long deliveries are deduplicated. Senders retry for at most three days.
+KNOWN_MS = 7 * 86_400_000
+# The prefix of deliveries' idempotency keys. Users' keys are printable, so they cannot collide.
+KEY = "\x1dhook"
 REFUSED = "this delivery is refused: "
 AT_ONCE_BYTES = 64 << 10  # Larger bodies are checked and parsed in a thread.
 
@@ -76,7 +78,8 @@ class Counts:
 
 
 class Counters(dict[str, Counts]):
-    """By the name of the hook. They are not replicated, or a stranger could fill the log."""
+    """The `Counts` of each hook, by name. They are not replicated, because an unauthenticated
+    sender could otherwise fill the log."""
 
     def of(self, name: str) -> Counts:
         return self.setdefault(name, Counts())
@@ -104,7 +107,7 @@ async def get_hook(call: Call[None, ReadQuery]) -> HookView:
     return _answer(call, named_row(call, hooks(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create a hook, or set all of it", need=OPERATE_TENANT, **ONE)
+@routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ONE)
 async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     said, name, services = call.body, own(call.path("name")), call.services
     table = hooks(services.raft.state)
@@ -118,7 +121,7 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise refuse("/secret", "The secret has too many references. Use one secret://name.")
-        _known(call, secret)
+        _resolve_secret(call, secret)
     await propose(services, PutHook(row))
     call.kept(Counters).pop(name, None)
     return _answer(call, named_row(call, table))
@@ -141,7 +144,7 @@ def _count_refusal(request: web.Request, problem: ProblemError) -> None:
 
 
 @routes.add(
-    "POST", summary="Deliver something, as the sender signs it", need=OPEN, decodes=False,
+    "POST", summary="Receive a signed webhook delivery", need=OPEN, decodes=False,
     answer=HookDelivery, compressed=True, on_refusal=_count_refusal,
     problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ONE,
 )  # fmt: skip
@@ -154,7 +157,7 @@ async def deliver(call: Call[None, Query]) -> web.Response:
     if row is None:
         raise ProblemError("unknown_hook", f"no hook is called {name:.200}")
     row = decrypted(services, row)
-    secrets = [_known(call, each) for each in row.secrets]
+    secrets = [_resolve_secret(call, each) for each in row.secrets]
     if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
         received, said, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
     else:
@@ -235,7 +238,9 @@ async def _start(
         if view is not None and view.state == lifecycle.FAILED:
             (code,) = (await propose(services, RetryJobs([job_id]))).codes
             if code:
-                reason += f" That job had failed, and stays so: {refusal(Rejected(code)).detail}"
+                reason += (
+                    f" That job had failed and cannot be retried: {refusal(Rejected(code)).detail}"
+                )
             else:
                 reason += " That job had failed, and runs again."
         return HookDelivery(str(job_id), False, reason=reason)
@@ -268,11 +273,12 @@ def _is_wanted(row: Hook, event: str) -> bool:
     )
 
 
-def _known(call: Call[Any, Any], secret: str) -> str:
-    """With what a reference stands for. Raises ProblemError if there is no such secret."""
+def _resolve_secret(call: Call[Any, Any], secret: str) -> str:
+    """Replaces `secret://` references with their values. Raises ProblemError for an unknown
+    secret."""
     return filled(secret, lambda name: secret_value(call.services, call.request.app, name))
 
 
 def _owned(found: Any) -> str:
-    """`secret://key` of a tenant is its own one for ever."""
+    """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
     return f"secret://{own(found[1])}"

@@ -1,4 +1,4 @@
-"""/v1/rules: which events start jobs, and the jobs that an event starts."""
+"""/v1/rules: rules that start a job whenever a matching event is sent."""
 
 from __future__ import annotations
 
@@ -42,9 +42,11 @@ from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.workflows import Condition as ConditionView
 
-KEY = "\x1drule"  # begins the keys of past events; those that users give are printable
-KNOWN_LONGER_MS = 60_000  # than the event is kept
-PAST_MAX = 1_000  # events that a new rule starts jobs for
+# The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
+# collide.
+KEY = "\x1drule"
+KNOWN_LONGER_MS = 60_000  # How much longer than its event an idempotency key is kept.
+PAST_MAX = 1_000  # The most retained events that a new rule starts jobs for.
 
 _packed = msgspec.msgpack.encode
 
@@ -53,7 +55,7 @@ ONE: dict[str, Any] = {"path": "/v1/rules/{name}", "places": {"name": Label}}
 
 
 def _answer(services: Services, row: Rule) -> RuleView:
-    """The values of conditions are parts of payloads, so not every key sees them."""
+    """Builds a rule's response. Condition values are hidden from keys that may not see payloads."""
     row, sees_values = decrypted(services, row), WHO.get().sees_payloads
     when = [
         ConditionView(each.comparison, each.value if sees_values else None, each.pointer)
@@ -76,10 +78,10 @@ async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
     return _answer(call.services, named_row(call, rules(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create a rule, or set all of it", need=DEFINE_QUEUE, **ONE)
+@routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ONE)
 async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
-    """Events that come from then on start its job. A key for some queues can only store and replace
-    rules whose jobs, including follow-up jobs, are all in those queues."""
+    """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
+    only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
     said, name, services = call.body, own(call.path("name")), call.services
     table, who = rules(services.raft.state), WHO.get()
     old = table.find(name)
@@ -147,7 +149,7 @@ async def delete_rule(call: Call[None, Query]) -> None:
 
 
 def rules_for(services: Services, event: str) -> list[Rule]:
-    """Those of the sender's tenant that ask for such an event."""
+    """Returns the rules of the caller's tenant that match this event name."""
     tenant = WHO.get().tenant
     table = rules(services.raft.state)
     return [row for row in table.rows() if row.tenant == tenant and _is_about(row, event)]
@@ -167,8 +169,9 @@ def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> 
 async def start_jobs(
     services: Services, fitting: Iterable[Rule], event: str, payload: bytes, key: RequestKey
 ) -> list[str]:
-    """The jobs of these rules, in one submission. `key` is that of the event's own request:
-    repeated, it starts nothing more. Raises ProblemError, and then nothing has begun."""
+    """Starts the jobs of the matching rules in one submission, and returns their ids. `key` is the
+    idempotency key of the event's request, so a retry starts nothing more. If this raises
+    ProblemError, no job was started."""
     fitting = [decrypted(services, row) for row in matching(services, fitting, payload)]
     if not fitting:
         return []
@@ -196,22 +199,24 @@ async def start_jobs(
 
 
 async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:
-    """For rules that were stored while the event was on its way: `known` are those before. One that
-    wants past events, too, may have looked when this one was not kept yet."""
+    """Starts the jobs of rules that were stored while the event was being committed. `known` holds
+    the rules from before. A new rule that asks for past events may have searched for them before
+    this event was stored."""
     names, job_ids = {row.name for row in known}, list[str]()
     for row in rules_for(services, event.name):
         if row.name not in names and row.began_ms <= event.sent_ms:
             try:
                 job_ids += await _start_kept(services, row, event)
             except ProblemError as problem:
-                # The event has been delivered, and counts as sent before a rule it may not start.
+                # The event is already delivered. Treat it as sent before a rule that the caller may
+                # not trigger.
                 if problem.code != "forbidden":
                     raise
     return job_ids
 
 
 async def _start_past(services: Services, name: str) -> None:
-    """For the events that are kept and came before the rule: later ones have started their jobs."""
+    """Starts the rule's jobs for retained events that were sent before the rule existed."""
     row = rules(services.raft.state).find(name)
     if row is None:
         return
@@ -228,7 +233,7 @@ async def _start_past(services: Services, name: str) -> None:
 
 
 async def _start_kept(services: Services, row: Rule, event: Event) -> list[str]:
-    """Once, however often it is said while the event is kept."""
+    """Starts the rule's job for a retained event, at most once while the event is retained."""
     ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KNOWN_LONGER_MS
     key = RequestKey(f"{KEY} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
     return await start_jobs(services, [row], event.name, plain(services, event.payload), key)

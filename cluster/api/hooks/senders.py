@@ -1,4 +1,5 @@
-"""What senders say of a delivery, and how each of them signs it. Pure but for the time given."""
+"""Verifies the signature of each webhook provider, and extracts the delivery's id and event name.
+This module does no I/O, and the caller passes in the time."""
 
 from __future__ import annotations
 
@@ -13,8 +14,8 @@ from typing import Any, NamedTuple
 from cluster.actors.alerts.messages import library_key
 from cluster.api.hooks.bodies import data_of, repaired_text
 
-OLD_SECONDS = 300  # by which clocks may differ; a repetition is signed anew
-Headers = Mapping[str, str]  # whatever the case of their names
+OLD_SECONDS = 300  # The tolerated age of a signature. Senders sign each retry again.
+Headers = Mapping[str, str]  # Header names are case-insensitive.
 SSL_CHECK_BYTES_MAX = 1_000
 
 # The headers that each sender documents. Signatures and tokens are left out on purpose.
@@ -40,7 +41,7 @@ COMMON_HEADERS = ("content-type", "user-agent")
 
 
 class Refused(Exception):
-    """One sentence for whoever has set the sender up."""
+    """A delivery failed verification. The message is for the person who configured the sender."""
 
 
 class Delivery(NamedTuple):
@@ -76,7 +77,7 @@ class Received:
         return repaired_text(self.headers.get(name, ""))
 
     def field(self, *names: str) -> str:
-        """A text within the body, or ""."""
+        """Returns the string at this path in the body, or ""."""
         found = self.data
         for name in names:
             found = found.get(name) if isinstance(found, dict) else None
@@ -92,7 +93,7 @@ class Received:
 
 
 def read(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
-    """Raises Refused unless it is signed with one of the secrets."""
+    """Verifies and identifies a delivery. Raises Refused unless one of the secrets signed it."""
     return SENDERS[sender]([*secrets], received)
 
 
@@ -182,7 +183,7 @@ def _token(secrets: list[str], received: Received) -> Delivery:
         raise Refused("it has no token: send the secret as `Authorization: Bearer ...`")
     scheme, _, token = given.partition(" ")
     offered = [given, token] if scheme.lower() == "bearer" else [given]
-    _require(secrets, offered, "the token is another one")
+    _require(secrets, offered, "its token does not match the hook's secret")
     delivery_id = received.header("Idempotency-Key") or received.header("webhook-id")
     legacy_id = "" if delivery_id else received.header("X-Gitlab-Event-UUID")
     if legacy_id:
@@ -205,7 +206,10 @@ SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
 def _header(received: Received, name: str) -> str:
     value = received.header(name)
     if not value:
-        raise Refused(f"it has no header {name}: is the sender another one, or has it no secret?")
+        raise Refused(
+            f"it has no header {name}: check the hook's sender type, and that the sender has "
+            "a secret"
+        )
     return value
 
 
@@ -214,19 +218,23 @@ def _hex(secrets: list[str], received: Received, prefix: str = "") -> Iterator[s
 
 
 def _require(
-    right: Iterable[str], given: Iterable[str], told: str = "it is signed with another secret"
+    right: Iterable[str], given: Iterable[str], reason: str = "it is signed with another secret"
 ) -> None:
-    """Compares all, so that the time says nothing."""
+    """Raises Refused unless a given value is right. All pairs are compared, to prevent timing
+    attacks."""
     offered = [each.strip().encode(errors="replace") for each in given]
     if not sum(hmac.compare_digest(each.encode(), one) for each in right for one in offered):
-        raise Refused(told)
+        raise Refused(reason)
 
 
 def _require_recent(sent: str, now_s: float) -> None:
-    """Who has seen a delivery shall not be able to send it again next year."""
+    """Raises Refused if the signed timestamp is too far from now, to prevent replay attacks."""
     if not (sent.isascii() and sent.isdecimal() and len(sent) < 12):
-        raise Refused("its time is no number of seconds")
+        raise Refused("its timestamp is not a number of seconds")
     late_s = now_s - int(sent)
     if abs(late_s) > OLD_SECONDS:
         when = "ago" if late_s > 0 else "from now"
-        raise Refused(f"it was signed {abs(late_s):.0f} s {when}: is a clock wrong?")
+        raise Refused(
+            f"it was signed {abs(late_s):.0f} s {when}: check the clocks of the sender and "
+            "the nodes"
+        )

@@ -1,4 +1,4 @@
-"""The jobs that events and deliveries start: how they are kept, and who submits them."""
+"""Validates, builds and submits the jobs that rules and hooks start."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ _decode = msgspec.json.Decoder(StartedRequest).decode
 
 
 def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
-    """As it is kept, and shown. `tag` is added to each job. Raises ProblemError for what could not
-    be submitted then."""
+    """Validates the job of a rule or hook and returns its JSON definition. `tag` is the tag that
+    each job will get. Raises ProblemError if such a job could not be submitted."""
     if len(tag) > LABEL_CHARACTERS_MAX:
         raise refuse(
             "/name",
@@ -43,20 +43,20 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
             f"each job gets ({tag:.20}...). Choose a shorter name.",
         )
     if len(job.tags or ()) >= TAGS_MAX:
-        told = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
-        raise refuse("/job/tags", told)
+        detail = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
+        raise refuse("/job/tags", detail)
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
     require_rules(request, "/job")
     group_alone(request, services.clock.now_ms(), services.settings)
     said_of(request)
     default = StartedRequest(name="")
-    said = {
+    given = {
         name: value
         for name in FIELDS
         if (value := getattr(job, name)) is not UNSET and value != getattr(default, name)
     }
-    definition = encode_json(said)
+    definition = encode_json(given)
     _require_readable(definition)
     return definition
 
@@ -78,7 +78,8 @@ def _require_readable(definition: bytes) -> None:
 def request_of(
     definition: bytes, event: str, body: Any, tag: str, headers: Mapping[str, str] | None = None
 ) -> JobRequest:
-    """For one of them. `body` is what any JSON can be made of."""
+    """Builds the job request for one event or delivery. `body` is any value that JSON can
+    encode."""
     job = _decode(definition)
     payload = {"event": event, "body": body}
     if headers is not None:
@@ -92,7 +93,7 @@ def request_of(
 
 
 def _key_of(value: Any) -> str | None:
-    """None: there is nothing there, and the job has no key."""
+    """Turns a value from the body into a unique key. A missing value gives no key."""
     if value is None:
         return None
     text = value if isinstance(value, str) else encode_json(value).decode()
@@ -108,8 +109,8 @@ def _request(job: StartedRequest, payload: bytes) -> JobRequest:
 async def start(
     services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[Said]
 ) -> Submitted:
-    """Whoever repeats what was accepted hears so even if the queue has filled up since. Raises
-    ProblemError, and then nothing has begun."""
+    """Submits the jobs. A repeat of an accepted request gets the original result, even if the queue
+    has filled up since. If this raises ProblemError, no job was started."""
     try:
         return await submit(services, groups, key, keys)
     except ProblemError as problem:
@@ -119,7 +120,8 @@ async def start(
 
 
 def starter(kind: str, name: str, tenant: str) -> Principal:
-    """Who submits them: it may do so in all queues of its tenant."""
+    """Returns the principal that submits a rule's or hook's jobs. It may use all queues of its
+    tenant."""
     prefix = prefix_of(tenant)
     label = f"{kind} {name.removeprefix(prefix)}"
     queues = frozenset((f"{prefix}*",)) if prefix else frozenset[str]()

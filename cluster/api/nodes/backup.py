@@ -1,4 +1,4 @@
-"""/v1/cluster/backup: all that the asked node has, as one file; /v1/cluster/log: its past."""
+"""/v1/cluster/backup and /v1/cluster/log: download a node's state or its Raft log as a tar file."""
 
 from __future__ import annotations
 
@@ -25,19 +25,20 @@ routes = Routes("cluster")
 
 MEDIA = "application/x-tar"
 LOG_FROM_HEADER = "X-Quorate-Log-From"  # epoch milliseconds
-LOG_BYTES_PER_S = 64 << 20  # under full load: 2 % of what two slow cores do
+LOG_BYTES_PER_S = 64 << 20  # Under full load, this rate costs 2 % of two slow cores.
 
 
 class BackupQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`history`: with the finished jobs. With `stale` a node without a majority gives what it has,
-    and `leader` means no more than that here."""
+    """`history` includes the finished jobs. With `consistency=stale`, a node without a quorum
+    returns the state that it has. `leader` means the same as `stale` here."""
 
     history: bool = False
     consistency: Consistency = "linearizable"
 
 
 class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`since`: with the past that the node keeps, or its backups, as far as that takes."""
+    """`since` extends the download back to that time, using the node's retained log or its
+    backups."""
 
     since: Instant | None = None
 
@@ -45,7 +46,7 @@ class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "POST",
     "/v1/cluster/backup",
-    "Take a backup: a tar of the whole state at one place in the log",
+    "Take a backup: a tar file of the whole state at one log index",
     need=ADMIN,
     gives=MEDIA,
     local=True,
@@ -81,14 +82,14 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
 @routes.add(
     "GET",
     "/v1/cluster/log",
-    "Fetch the log that the asked node still has, with the snapshots that it goes on from",
+    "Download the log that this node still has, with the snapshots that it starts from",
     need=ADMIN,
     gives=MEDIA,
     local=True,
     problems=("backup_failed",),
 )
 async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
-    """A tar, which `quorate bisect` reads; it has payloads in it."""
+    """`quorate bisect` reads this tar file. It contains payloads."""
     services, since = call.services, call.query.since
     folder = services.settings.backup_folder
     backups = folder / services.raft.consensus.cluster_id if folder is not None else None
@@ -104,13 +105,14 @@ async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
 
 
 def _rest_s(services: Services, sent: int) -> float:
-    """It is shorter with less load: jobs keep their pace."""
+    """Returns the pause after sending `sent` bytes. It grows with the load, so jobs keep their
+    pace."""
     return sent / LOG_BYTES_PER_S * services.vitals.loop.load()
 
 
 @asynccontextmanager
 async def _closed_aside(file: Taken) -> AsyncIterator[None]:
-    """Gigabytes that nobody has any more take the disk a while to free."""
+    """Closes the file in a thread, because freeing gigabytes on disk takes a while."""
     try:
         yield
     finally:

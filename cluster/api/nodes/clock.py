@@ -1,6 +1,5 @@
-"""/v1/cluster/clock: which time a node runs at, how far the others' clocks are off, accepting a
-wall clock that was refused, and the way back for a cluster whose time ran ahead.
-"""
+"""/v1/cluster/clock: shows a node's time and clock skew, accepts a refused wall clock, and sets
+back a cluster time that ran ahead."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ def _status(services: Services) -> ClockView:
 @routes.add(
     "GET",
     "/v1/cluster/clock",
-    "Show the clock of the asked node, or the leader's, against the others'",
+    "Compare the clock of this node, or of the leader, with the other nodes' clocks",
     need=READ,
 )
 async def get_clock(call: Call[None, ClusterQuery]) -> ClockView:
@@ -62,13 +61,14 @@ async def get_clock(call: Call[None, ClusterQuery]) -> ClockView:
 @routes.add(
     "POST",
     "/v1/cluster/clock/accept",
-    "Follow the leader's wall clock although it jumped or the others' differ",
+    "Accept the leader's wall clock although it jumped or differs from the other nodes' clocks",
     need=Need(("operate",), noted="accept clock"),
 )
 async def accept_clock(call: Call[None, Query]) -> ClockView:
-    """What became due through the jump starts at once. Nothing happens when the clock is not
-    refused."""
-    await prove(call.proof)  # first, or a replaced leader would change its own clock
+    """Jobs and schedules that became due through the jump start immediately. If the clock is not
+    currently refused, nothing happens."""
+    # Confirm leadership first, or a deposed leader would change its own clock.
+    await prove(call.proof)
     call.services.clocks.accept()
     return _status(call.services)
 
@@ -82,8 +82,8 @@ async def accept_clock(call: Call[None, Query]) -> ClockView:
     problems=("feature_level",),
 )
 async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorrectionView:
-    """Schedules go on from where time went wrong, and nothing runs again that ran ahead; delays and
-    retries keep what is left of them. The wall clock is accepted if it was refused."""
+    """Schedules continue from the point where the time went wrong, and runs that started early are
+    not repeated. Delays and retries keep their remaining time. A refused wall clock is accepted."""
     await prove(call.proof)
     found = await call.services.corrector.correct(is_trial=call.body.dry_run)
     return ClockCorrectionView(
@@ -102,7 +102,7 @@ async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorre
 @routes.add(
     "GET",
     READING_PATH,
-    "Tell the asked node's clock: what the other nodes ask",
+    "Read this node's clock (called by the other nodes)",
     need=OPEN,
     local=True,
 )

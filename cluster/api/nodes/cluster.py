@@ -1,4 +1,4 @@
-"""/v1/cluster: who is a member, who leads, handing leadership over, raising the feature level."""
+"""/v1/cluster: the cluster's status, leadership transfer, and raising the feature level."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ routes = Routes("cluster")
 
 
 class ClusterQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """Each node answers for itself by default: this is what one looks at when there is trouble."""
+    """By default each node responds from its own state, so these routes work without a leader."""
 
     consistency: Consistency = "stale"
 
@@ -36,7 +36,7 @@ _SHOWN_APART = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http", "is_
 @routes.add(
     "GET",
     "/v1/cluster",
-    "Show the cluster as the asked node sees it, or the leader",
+    "Show the cluster's status as this node, or the leader, sees it",
     need=READ_QUEUE,
 )
 async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
@@ -77,7 +77,7 @@ async def transfer(call: Call[TransferRequest, Query]) -> TransferAnswer:
         leader_id = await call.services.raft.transfer(call.body.to)
     except TransferError as error:
         raise ProblemError("transfer_failed", str(error)) from None
-    call.proof.give()  # this node leads no more, as it was asked to
+    call.proof.give()  # This node gave up leadership as requested, so it cannot confirm it.
     return TransferAnswer(leader_id)
 
 
@@ -94,14 +94,14 @@ def _feature_level(services: Services) -> FeatureLevelAnswer:
 @routes.add(
     "POST",
     "/v1/cluster/upgrade",
-    "Raise the feature level: older releases can serve the cluster no more",
+    "Raise the feature level; older releases can no longer serve the cluster afterwards",
     need=ADMIN,
     body_optional=True,
     problems=("upgrade_refused",),
 )
 async def upgrade(call: Call[UpgradeRequest, Query]) -> UpgradeAnswer:
-    """Without waiting for `feature_level_delay_seconds`. Refused, with every reason, unless all
-    members are connected and know the level."""
+    """Raises the level without waiting for `feature_level_delay_seconds`. Unless all members are
+    connected and support the level, the request is refused with all the reasons."""
     request, raft = call.body, call.services.raft
     before = raft.feature_level
     try:

@@ -1,7 +1,7 @@
-"""GET /v1/debug: what somebody wants to know of a node that misbehaves, in one bounded answer.
+"""GET /v1/debug: diagnostics for a misbehaving node, in one response of limited size.
 
-Answered by the node itself, with or without a leader, also while it starts, drains or is out of
-memory. No payloads and no secrets: text that nobody wrote for this purpose is searched for them.
+The node responds itself, even without a leader, and while it starts, drains or is out of memory.
+The response has no payloads, and the secrets from the settings are masked in all its text.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ PACKAGES = (
 @routes.add(
     "GET",
     "/v1/debug",
-    "Show what the asked node knows of itself: state, tasks, threads, files, the last log lines",
+    "Show this node's diagnostics: status, asyncio tasks, threads, files and recent log lines",
     need=OPERATE,
     local=True,
 )
@@ -73,13 +73,13 @@ async def get_debug(call: Call[None, Query]) -> DebugAnswer:
 
 
 def files_in(folder: Path) -> list[DebugFile]:
-    """Every file of the data folder; newest last, as far as they stay there."""
+    """Lists all files in the data folder, oldest first."""
     found = []
     for path in folder.rglob("*"):
         try:
             facts = path.stat()
         except OSError:
-            continue  # removed meanwhile
+            continue  # The file was removed in the meantime.
         if path.is_file():
             found.append((int(facts.st_mtime * 1000), str(path.relative_to(folder)), facts.st_size))
     return [DebugFile(name, size, time_field(at_ms)) for at_ms, name, size in sorted(found)]
@@ -111,7 +111,7 @@ def _process(services: Services) -> dict[str, Any]:
 
 
 def _without_secrets(answer: DebugAnswer, settings: Settings) -> DebugAnswer:
-    """Whatever is text: nobody knows what a library or a task's name put into a line."""
+    """Masks secrets in every string, because a log line or a task name can contain anything."""
 
     def masked(value: Any) -> Any:
         if isinstance(value, str):

@@ -17,14 +17,14 @@ routes = Routes("health")
 
 
 class ReadyQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`verbose`, with or without a value, lists the checks, and warnings that are no reason to stay
-    away."""
+    """`verbose`, with or without a value, lists the checks and the warnings. Warnings do not make a
+    node unready."""
 
     verbose: str | None = None
 
 
 def warnings_of(services: Services) -> list[str]:
-    """What an operator should know, one sentence each."""
+    """Returns this node's warnings for operators, one sentence each."""
     return [
         *access_warnings(services),
         *secret_warnings(services),
@@ -39,7 +39,9 @@ def warnings_of(services: Services) -> list[str]:
     ]
 
 
-@routes.add("GET", "/livez", "Tell that the event loop turns", need=OPEN, local=True)
+@routes.add(
+    "GET", "/livez", "Liveness probe: check that the event loop responds", need=OPEN, local=True
+)
 async def livez(call: Call[None, Query]) -> HealthAnswer:
     return HealthAnswer("ok")
 
@@ -47,7 +49,7 @@ async def livez(call: Call[None, Query]) -> HealthAnswer:
 @routes.add(
     "GET",
     "/readyz",
-    "Tell whether this node has joined, caught up, can write and is not draining",
+    "Readiness probe: check that this node has joined, is caught up, can write and is not draining",
     need=OPEN,
     local=True,
     problems=("not_ready",),

@@ -1,4 +1,4 @@
-"""/v1/cluster/history: what the asked node's history lacks, and pieces of it for other nodes."""
+"""/v1/cluster/history: reports gaps in a node's job history, and serves chunks of it to peers."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ Entry = Annotated[int, Meta(ge=1, le=ENTRY_MAX)]
 
 
 class LackAnswer(Struct):
-    """What log entries from the first to the last one finished is not all here. All of it was
-    finished at `until` or before."""
+    """A gap: this node lacks some jobs that finished in the log entries from `first_index` to
+    `last_index`. All those jobs finished at or before `until`."""
 
     first_index: int
     last_index: int
@@ -36,9 +36,10 @@ class LackAnswer(Struct):
 
 
 class HistoryAnswer(Struct):
-    """`complete_to`: the log entry up to which this node's file has everything but what `lacks`.
-    `kept_from`: what finished before was dropped, or may have been. `activity`: complete, waiting
-    (for the next try), fetching (from `source`), or unavailable (no member has it)."""
+    """The state of this node's job history. It is complete up to the log entry `complete_to`,
+    except for the gaps in `lacks`. Jobs that finished before `kept_from` may have been pruned.
+    `activity` is complete, waiting (for the next try), fetching (from `source`), or unavailable (no
+    member has the missing jobs)."""
 
     node_id: str
     cluster_id: str
@@ -56,8 +57,8 @@ class HistoryAnswer(Struct):
 
 
 class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """What jobs ended behind `after_id` of the entry `index`, up to the entry `last_index`; those
-    that finished before `since_ms` are left out."""
+    """Selects the jobs that finished after the job `after_id` in the log entry `index`, up to the
+    entry `last_index`. Jobs that finished before `since_ms` are left out."""
 
     index: Entry
     last_index: Entry
@@ -68,7 +69,7 @@ class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
 @routes.add(
     "GET",
     HISTORY_PATH,
-    "Show what the asked node's history lacks",
+    "Show the gaps in this node's job history",
     need=Need(("read", "node")),
     local=True,
     problems=("history_unavailable",),
@@ -104,7 +105,7 @@ async def _status(services: Services) -> HistoryAnswer:
 @routes.add(
     "GET",
     PIECE_PATH,
-    "Give a piece of the asked node's history: what nodes that lack it ask for",
+    "Get a chunk of this node's job history (called by nodes that lack it)",
     need=NODE,
     media=(MEDIA,),
     local=True,

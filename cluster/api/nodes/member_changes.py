@@ -1,7 +1,7 @@
-"""Tells those who want to know when the cluster has other members, or members other addresses.
+"""Notifies listeners when the cluster's members or their addresses change.
 
-Workers hear it on their stream, clients by a request that is held until then. An address is known
-once its node has connected, which no log entry tells: so this looks, and only while somebody waits.
+Workers are notified on their stream, and clients through a long poll. A node's address becomes
+known when it connects, without a log entry, so this module polls while there are listeners.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LOOK_SECONDS = 0.5
 
 
 class MemberChanges:
-    """Of one node, as it sees the cluster."""
+    """Watches the member addresses that one node knows, and calls listeners when they change."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
@@ -31,7 +31,7 @@ class MemberChanges:
         self._listeners.add(listener)
         if self._timer is None and not self._is_closed:
             self._known = self._raft.addresses()
-            self._wind()
+            self._schedule_poll()
 
     def forget(self, listener: Callable[[], None]) -> None:
         self._listeners.discard(listener)
@@ -51,20 +51,20 @@ class MemberChanges:
             self.forget(changed.set)
 
     async def close(self, app: web.Application) -> None:
-        """The node stops: nobody is to wait for it."""
+        """Wakes all listeners when the node stops, so that no request delays the shutdown."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         self._notify()
 
-    def _wind(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+    def _schedule_poll(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
         if not self._listeners:
             return
-        self._wind()
+        self._schedule_poll()
         addresses = self._raft.addresses()
         if addresses != self._known:
             self._known = addresses

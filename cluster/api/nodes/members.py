@@ -1,7 +1,7 @@
-"""/v1/cluster/members: who belongs to the cluster, and changing that while it runs.
+"""/v1/cluster/members: lists, adds and removes members while the cluster runs.
 
-A member is added as one that listens, and votes by itself once it has caught up. One change at a
-time; a second one is refused until the first is committed.
+A new member starts as a learner and becomes a voter automatically once it has caught up. A second
+membership change is refused until the first is committed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from quorate.wire.cluster import MemberRequest, MembersAnswer, MemberView
 routes = Routes("cluster")
 
 CHANGE_MS = 5_000
-# Together with the change less than clients wait for an answer.
+# This wait plus CHANGE_MS must stay below the clients' request timeout.
 HISTORY_WAIT_S = 2.0
 HISTORY_POLL_S = 0.1
 
@@ -49,14 +49,14 @@ def _answer(services: Services) -> MembersAnswer:
 
 
 def members_of(services: Services) -> list[MemberView]:
-    """The members as this node sees them, with what they told about their clocks and releases."""
+    """Returns the members as this node sees them, with their reported clocks and releases."""
     raft, clocks = services.raft, services.clocks
     skews_s = clocks.skews_s()
     supports = {member.id: member.support for member in raft.levels()}
     full = {peer.id: peer.disk_full for peer in raft.consensus.peers()} if raft.is_leader else {}
     full[raft.node_id] = raft.health.disk_is_full
 
-    def told(member_id: str) -> dict[str, Any]:
+    def reported(member_id: str) -> dict[str, Any]:
         facts: dict[str, Any] = {"disk_full": full.get(member_id)}
         known = clocks.peers.get(member_id)
         if member_id == raft.node_id:
@@ -71,19 +71,20 @@ def members_of(services: Services) -> list[MemberView]:
         return facts
 
     members = raft.status()["members"]
-    return [msgspec.convert({**member, **told(member["id"])}, MemberView) for member in members]
+    return [msgspec.convert({**member, **reported(member["id"])}, MemberView) for member in members]
 
 
 def _refusal(services: Services, error: MembershipError) -> Exception:
     if error.code == "unknown":
         return outcome_unknown()
     if error.code in ("not_leader", "refused"):
-        return NotLeader(services.raft.leader_http)  # nothing was changed: ask the next leader
+        return NotLeader(services.raft.leader_http)  # Nothing changed, so a retry is safe.
     return ProblemError(_CODES[error.code], str(error))
 
 
 class MembersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`wait`: seconds to wait for other members than those of `epoch`, or other addresses."""
+    """`wait` is the number of seconds to wait for the members of `epoch`, or their addresses, to
+    change."""
 
     wait: Annotated[float, Meta(ge=0, le=WAIT_SECONDS_MAX)] = 0.0
     epoch: Annotated[int, Meta(ge=0)] | None = None
@@ -92,7 +93,7 @@ class MembersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "GET",
     "/v1/cluster/members",
-    "List the members; with `wait` and `epoch`, once they have changed or the time is up",
+    "List the members; with `wait` and `epoch`, long-poll until they change",
     need=READ_QUEUE,
     patience_s=WAIT_SECONDS_MAX + 30.0,
 )
@@ -107,14 +108,15 @@ async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
 @routes.add(
     "POST",
     "/v1/cluster/members",
-    "Let a node in; it votes once it has caught up",
+    "Add a member; it becomes a voter once it has caught up",
     need=Need(("admin",), noted="add member"),
     answer=MembersAnswer,
     status=201,
     problems=("already_member", "change_pending", "membership_refused"),
 )
 async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
-    """Start the node with `--join` and `--peers`, members of this cluster, before or after."""
+    """Before or after this request, start the new node with `--join`, and with members of this
+    cluster as `--peers`."""
     services, request = call.services, call.body
     try:
         await services.raft.add_member(request.id, CHANGE_MS, is_learner=request.learner)
@@ -128,7 +130,7 @@ async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
 
 
 class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`force`: also if finished jobs are lost with it, because no other member has them."""
+    """`force` removes the member even if it has the only copy of some finished jobs."""
 
     force: bool = False
 
@@ -136,14 +138,14 @@ class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "DELETE",
     "/v1/cluster/members/{member_id}",
-    "Take a node out for good; the leader hands over first",
+    "Remove a member permanently; a leader transfers leadership first",
     need=Need(("admin",), noted="remove member"),
     hands_over=True,
     problems=("change_pending", "membership_refused", "history_at_risk", "transfer_failed"),
 )
 async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
-    """The data folder of a removed node is never let in again: a node that shall come back starts
-    with an empty one."""
+    """A removed node cannot rejoin with its old data folder. To add it again, start it with an
+    empty folder."""
     services, member_id = call.services, call.path("member_id")
     loop = asyncio.get_running_loop()
     give_up_s = loop.time() + HISTORY_WAIT_S
@@ -162,13 +164,14 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
 def _at_risk(member_id: str, risk: Risk) -> ProblemError:
     if risk.answers:
         text = (
-            f"only {member_id} has what {risk} finished: ask again until the others have fetched "
-            "it (GET /v1/cluster/history of each tells how far they are)"
+            f"only {member_id} has the jobs that {risk} finished: try again when the "
+            "other members have fetched them (GET /v1/cluster/history on each member "
+            "shows its progress)"
         )
     else:
         text = (
-            f"{member_id} does not answer, and no other member that does has what {risk} finished: "
-            "start it, so that the others can fetch it"
+            f"{member_id} does not answer, and no reachable member has the jobs that "
+            f"{risk} finished: start it, so that the other members can fetch them"
         )
     return ProblemError(
         "history_at_risk",
@@ -188,7 +191,8 @@ async def _remove(services: Services, member_id: str) -> MembersAnswer:
             await services.raft.transfer(None)
         except TransferError as failed:
             raise ProblemError("transfer_failed", str(failed)) from None
-        # This node is told to end once it is removed: the answer is not to go through it.
+        # This node stops once it is removed, so it must not forward the request and relay the
+        # response.
         raise ProblemError(
             "handed_over",
             f"{services.raft.leader_id} leads now; ask again to remove this node",

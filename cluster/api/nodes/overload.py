@@ -1,4 +1,5 @@
-"""/v1/cluster/overload: what the leader does less of, and how an operator decides that himself."""
+"""/v1/cluster/overload: shows the leader's load-shedding stage, and lets an operator override
+it."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ def _answer(services: Services) -> OverloadView:
 @routes.add(
     "GET",
     "/v1/cluster/overload",
-    "Show what the leader does less of as it has too much to do",
+    "Show the leader's load-shedding stage",
     need=READ,
 )
 async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
@@ -33,11 +34,11 @@ async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
 @routes.add(
     "POST",
     "/v1/cluster/overload",
-    "Decide what the leader does less of, or let it decide again",
+    "Force a load-shedding stage, or let the leader choose it again",
     need=Need(("operate",), noted="decide on overload"),
 )
 async def set_overload(call: Call[OverloadRequest, Query]) -> OverloadView:
-    await prove(call.proof)  # a replaced leader decides nothing
+    await prove(call.proof)  # A deposed leader must not accept this.
     call.services.proposer.overload.forced = call.body.stage
     call.services.registry.wake()
     return _answer(call.services)

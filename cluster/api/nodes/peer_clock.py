@@ -12,20 +12,20 @@ from cluster.actors.time.peer_clocks import ClockAnswer
 
 READING_PATH = "/v1/cluster/clock/reading"
 ANSWER_BYTES_MAX = 4_096
-KEPT_SECONDS = 30.0  # a connection that is there already makes for a short round trip
+KEPT_SECONDS = 30.0  # Reusing a connection keeps the round trip short.
 
 _decode = msgspec.json.Decoder(ClockAnswer).decode
 
 
 class PeerClockClient:
-    """One session for all peers; `ask` inside the loop that will `close` it."""
+    """Reads peers' clocks over one HTTP session. Call `ask` and `close` in the same event loop."""
 
     def __init__(self, trusted: ssl.SSLContext | bool = True) -> None:
         self._trusted = trusted
         self._session: aiohttp.ClientSession | None = None
 
     async def ask(self, base_url: str) -> ClockAnswer:
-        """Raises AskError. The caller sets the deadline."""
+        """Reads one peer's clock. Raises AskError. The caller sets the timeout."""
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(keepalive_timeout=KEPT_SECONDS, ssl=self._trusted),
@@ -41,7 +41,7 @@ class PeerClockClient:
         try:
             return _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"not a reading: {error}") from error
+            raise AskError(f"the response is not a clock reading: {error}") from error
 
     async def close(self) -> None:
         if self._session is not None:

@@ -1,4 +1,4 @@
-"""Asks another node for pieces of its history, over the same HTTP that clients use."""
+"""Fetches chunks of job history from another node, over the same HTTP API that clients use."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class _Lack(msgspec.Struct):
 
 
 class _Status(msgspec.Struct):
-    """As much of the answer as is wanted."""
+    """The fields of the history status that this client needs."""
 
     cluster_id: str
     complete_to: int
@@ -41,34 +41,36 @@ _decode = msgspec.json.Decoder(_Status).decode
 
 
 class PeerHistoryClient:
-    """A session for as long as something is being asked; `close` it in the loop that asked."""
+    """Fetches job history from peers over one HTTP session. Call `close` in the event loop that
+    made the requests."""
 
     def __init__(
         self, token: Callable[[], str | None] = lambda: None, trusted: ssl.SSLContext | bool = True
     ) -> None:
-        """`token()`: by which the other node knows this one, if it asks for keys."""
+        """`token()` returns this node's credential, or None if access control is off."""
         self._token = token
         self._trusted = trusted
         self._session: aiohttp.ClientSession | None = None
 
     @classmethod
     def of(cls, raft: RaftState, clock: Clock, settings: Settings) -> Self:
-        """Raises NodeStartError."""
+        """Creates the client from the node's settings. Raises NodeStartError."""
         keyring = Keyring(raft, clock, settings.cluster_secret)
         return cls(keyring.node_token, peer_context(settings))
 
     async def held(self, base_url: str) -> Held:
-        """Raises AskError. The caller sets the deadline."""
+        """Returns which history a peer holds. Raises AskError. The caller sets the timeout."""
         body = await self._get(base_url + HISTORY_PATH, {}, ANSWER_BYTES_MAX)
         try:
             status = _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"not what a node tells of its history: {error}") from error
+            raise AskError(f"the response is not a history status: {error}") from error
         gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
         return Held(status.cluster_id, status.complete_to, gaps)
 
     async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
-        """Raises AskError, AskLaterError if the node has no time. The caller sets the deadline."""
+        """Fetches one chunk. Raises AskError, or AskLaterError if the peer is busy. The caller sets
+        the timeout."""
         query = {
             "index": start.entry,
             "after_id": start.after_id,
@@ -90,7 +92,7 @@ class PeerHistoryClient:
                 url, params=query, headers=headers, allow_redirects=False
             ) as answer:
                 if (answer.content_length or 0) > bytes_max:
-                    raise AskError(f"an answer of {answer.content_length} bytes")
+                    raise AskError(f"the response is too large ({answer.content_length} bytes)")
                 body = await answer.read()
         except (aiohttp.ClientError, OSError) as error:
             raise AskError(str(error) or type(error).__name__) from error

@@ -1,4 +1,4 @@
-"""Whether a node is worth talking to, and if not, why: one reason for each check that fails."""
+"""The readiness checks of a node. Each failed check gives a reason."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cluster.machine import views
 
 
 def checks_of(services: Services) -> dict[str, str]:
-    """Every check by its name, with the reason why it fails, or an empty one."""
+    """Maps each check's name to the reason why it fails, or to "" if it passes."""
     checks = {
         "leader_known": _leader_known(services),
         "epoch_open": _epoch_open(services),
@@ -23,7 +23,7 @@ def checks_of(services: Services) -> dict[str, str]:
 
 
 def failing(services: Services) -> str:
-    """All that is wrong, in one line; empty when the node is ready."""
+    """Returns the failed checks in one line, or "" if the node is ready."""
     checks = checks_of(services)
     return "; ".join(f"{name}: {reason}" for name, reason in checks.items() if reason)
 
@@ -32,7 +32,7 @@ def _leader_known(services: Services) -> str:
     if services.raft.leader_id is not None:
         return ""
     told = "no leader is known here"
-    # Other members have addresses, which are not for everybody.
+    # Do not reveal the members' addresses to a caller without a key.
     return told if WHO.get() == STRANGER else f"{told}, {reached(services.raft)}"
 
 
@@ -42,29 +42,32 @@ def _epoch_open(services: Services) -> str:
     if raft.leader_id != raft.node_id or raft.is_leader:
         return ""
     if services.clocks.standing in ("unconfirmed", "refused"):
-        return "elected, and waits for a majority's clocks before it leads"
-    return "elected, and waits for a majority to hold its first entry"
+        return (
+            "this node was elected, and waits for a majority to confirm its clock before it leads"
+        )
+    return "this node was elected, and waits for a majority to hold its first entry"
 
 
 def _caught_up(services: Services) -> str:
     raft = services.raft
-    if raft.caught_up or raft.leader_id is None:  # which is said already
+    if raft.caught_up or raft.leader_id is None:  # `leader_known` reports a missing leader.
         return ""
     how_far = f"{raft.applied_index} of {raft.commit_index} committed entries are applied"
-    # One that stopped arriving may lie there for good, so by itself it is no reason.
+    # An interrupted snapshot transfer may linger forever, so it alone does not fail the check.
     return how_far + ", a snapshot is arriving" * raft.health.snapshot_is_arriving
 
 
 def _first_key_known(services: Services) -> str:
-    """Until then, the node refuses every request that needs a key. A follower counts as ready all
-    the same: its leader may not have the setting yet, and a rolling restart has to get that far."""
+    """Fails on a leader that has not stored the first key yet, and so refuses requests that need a
+    key. A follower always passes: its leader may not have the setting yet, and a rolling restart
+    must be able to reach that leader."""
     if views.opening(services.raft.state) is not None or not services.raft.is_leader:
         return ""
     return "the key in access_key_file is not stored in the cluster yet"
 
 
 def _disk_takes_writes(services: Services) -> str:
-    """A disk that fails ends the process; one that is full or hangs keeps it from its part."""
+    """Fails if the disk is full or stalled. Other disk errors end the process."""
     health = services.raft.health
     if health.disk_is_full:
         return "the disk is full: no entries are taken until it has space"

@@ -1,7 +1,6 @@
-"""/v1/stats/report: what ended in a day, a week or a month, by task, queue, tag or tenant, and what
-it cost.
+"""/v1/stats/report: outcomes, durations and cost of finished jobs, by task, queue, tag or tenant.
 
-Answered from sums in the history of the asked node; no job is read for it.
+The report is built from aggregates in this node's history, without reading individual jobs.
 """
 
 from __future__ import annotations
@@ -35,15 +34,15 @@ routes = Routes("stats")
 
 STEPS = {"day": (HOUR_MS, 24), "week": (DAY_MS, 7), "month": (DAY_MS, 30)}
 MILLION = 1_000_000
-LATE_MS = 120_000  # what ended before is counted, but after a great many jobs
-# A spreadsheet takes what begins like this for a formula.
+LATE_MS = 120_000  # Jobs that finished longer ago than this are normally in the aggregates.
+# Spreadsheets treat a cell with one of these prefixes as a formula.
 FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 class ReportQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
-    """`span`: the last 24 hours, 7 days or 30. `order`: what comes first: most `jobs`, most
-    `failed` ones, the `slowest`, those that kept workers `busy` for longest, or those with the
-    highest `cost` or `waste`."""
+    """`span` is the last 24 hours, 7 days or 30 days. `order` sorts the rows, highest first, by the
+    number of `jobs`, the number of `failed` jobs, the median duration (`slowest`), the worker time
+    (`busy`), `cost` or `waste`."""
 
     by: By = "task"
     span: Span = "day"
@@ -61,10 +60,10 @@ ORDERS: dict[str, Callable[[ReportRow], float]] = {
 }
 
 
-class _Lot(NamedTuple):
+class _Group(NamedTuple):
     ended: Counter[str]
     total: Total
-    micros: Counter[str]  # by the fields of `Spent`
+    micros: Counter[str]  # Keyed by the field names of `Spent`.
 
 
 @routes.add(
@@ -76,14 +75,15 @@ class _Lot(NamedTuple):
     problems=("history_unavailable",),
 )
 async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
-    """Jobs that ended less than a minute ago may be missing; `notes` say if others are, too."""
+    """Jobs that finished less than a minute ago may be missing. `notes` says if older jobs are
+    missing too."""
     return await _report(call.services, call.query)
 
 
 @routes.add(
     "GET",
     "/v1/stats/report.csv",
-    "The same for a spreadsheet",
+    "Download the job report as CSV",
     need=READ_QUEUE,
     gives="text/csv",
     past=True,
@@ -92,7 +92,7 @@ async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
 async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
     answer = await _report(call.services, call.query)
     text = io.StringIO()
-    text.write("\ufeff")  # without it Excel takes the text for that of an old code page
+    text.write("\ufeff")  # Without a BOM, Excel assumes a legacy code page.
     writer = csv.writer(text)
     writer.writerow([call.query.by, *ReportRow.__struct_fields__[1:]])
     for row in answer.items:
@@ -108,14 +108,18 @@ async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
 
 
 def as_text(text: str) -> str:
-    """What a spreadsheet shows as it is, and computes nothing from."""
+    """Escapes a cell so that a spreadsheet does not evaluate it as a formula."""
     return f"'{text}" if text.startswith(FORMULA) else text
 
 
 async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     who = WHO.get()
     if asked.by == "tag" and who.queues and not who.has_tenant:
-        raise ProblemError("forbidden", "tags are of all queues, and this key is for some")
+        raise ProblemError(
+            "forbidden",
+            "a report by tag covers all queues, and this key is for some queues only: group "
+            "by task or queue instead",
+        )
     span_ms, steps = STEPS[asked.span]
     now_ms = services.clock.now_ms()
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
@@ -123,7 +127,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     pace = Pace(services.vitals.loop.load)
     found = _seen(await services.history.totals(span_ms, since_ms, kind, pace), who)
     tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
-    # A thousand tasks take longer than others should wait for the loop.
+    # With a thousand tasks, this would block the event loop for too long.
     rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
     notes = _notes(asked.by, [*found.values()])
     if len(rows) > asked.limit:
@@ -133,33 +137,33 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     if 0 < left_ms < now_ms - LATE_MS:
         services.history.hurry()
         notes.append(
-            f"of the jobs that ended after {time_text(left_ms)} not all are counted yet: ask again"
-            " in some minutes"
+            f"some jobs that ended after {time_text(left_ms)} are not counted yet: try "
+            "again in a few minutes"
         )
     return ReportAnswer(time_field(since_ms), rows[: asked.limit], notes)
 
 
 def _seen(found: dict[Key, Total], who: Principal) -> dict[Key, Total]:
-    """What has no queue is of all."""
+    """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
     if not who.queues:
         return found
     return {key: each for key, each in found.items() if key.queue and who.sees(key.queue)}
 
 
 def _notes(by: str, totals: list[Total]) -> list[str]:
-    """How the money is to be read, if there is any."""
+    """Returns notes that explain how to read the costs, if there are any costs."""
     priced, ran = sum(each.priced for each in totals), sum(each.ran for each in totals)
     notes = []
     if priced and by == "tag":
         notes.append("a job counts for each of its tags, so the sums may exceed the whole")
     if any(each.spent and each.spent.preemptible and each.spent.wasted for each in totals):
         notes.append(
-            "what preemptible workers saved is of all attempts, also of lost ones that a steady"
-            " worker would have finished: set the waste against it"
+            "the savings from preemptible workers include lost attempts that a regular "
+            "worker would have finished: subtract the waste from them"
         )
     if 0 < priced < ran:
         notes.append(
-            "some jobs have no cost: their workers said no price, or an older release ran them"
+            "some jobs have no cost: their workers declared no price, or an older release ran them"
         )
     return notes
 
@@ -170,33 +174,33 @@ def _rows(
     tenants: set[str],
     paced: Callable[[Iterable[Any]], Iterable[Any]] = iter,
 ) -> list[ReportRow]:
-    lots: dict[str, _Lot] = {}
+    groups: dict[str, _Group] = {}
     for key, total in paced(found.items()):
         name = _name(asked.by, key, tenants)
-        lot = lots.get(name)
-        if lot is None:
-            lot = lots[name] = _Lot(Counter(), Total(), Counter())
-        lot.ended[key.status] += total.jobs
-        lot.total.add(total)
-        if total.spent is not None:  # rounded before it is summed up: all sums agree then
+        group = groups.get(name)
+        if group is None:
+            group = groups[name] = _Group(Counter(), Total(), Counter())
+        group.ended[key.status] += total.jobs
+        group.total.add(total)
+        if total.spent is not None:  # Round before adding, so that all sums agree.
             for field in Spent.__struct_fields__:
-                lot.micros[field] += micros(getattr(total.spent, field))
-    rows = [_row(name, lot) for name, lot in paced(lots.items())]
+                group.micros[field] += micros(getattr(total.spent, field))
+    rows = [_row(name, group) for name, group in paced(groups.items())]
     rows.sort(key=lambda row: (-ORDERS[asked.order](row), row.name or ""))
     return rows
 
 
 def _name(by: str, key: Key, tenants: set[str]) -> str:
     if by == "queue":
-        return shown(key.queue) if key.name else ""  # else it is of several
+        return shown(key.queue) if key.name else ""  # A total without a name covers several queues.
     if by == "tenant":
         tenant = key.queue.partition(".")[0]
         return tenant if tenant in tenants else "default"
-    return key.name.removeprefix(MARK_START)  # who has made a job is a tag, too
+    return key.name.removeprefix(MARK_START)  # A job's creator is stored as a tag.
 
 
-def _row(name: str, lot: _Lot) -> ReportRow:
-    ended, total = lot.ended, lot.total
+def _row(name: str, group: _Group) -> ReportRow:
+    ended, total = group.ended, group.total
     judged = ended["completed"] + ended["failed"]
     return ReportRow(
         name or None, ended["completed"], ended["failed"], ended["cancelled"], ended["skipped"],
@@ -204,7 +208,7 @@ def _row(name: str, lot: _Lot) -> ReportRow:
         _seconds(total.quantile_ms(0.5)), _seconds(total.quantile_ms(0.95)),
         total.longest_ms / 1000 if total.ran else None,
         round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
-        total.priced, *_money(total, lot.micros),
+        total.priced, *_money(total, group.micros),
         total.cpu_us / 1e6 if total.cpu_us else None, total.memory_bytes or None,
     )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""/v1/stats and /metrics: numbers of the whole cluster, and of this node."""
+"""/v1/stats and /metrics: the cluster's counts and this node's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ CATCH_UP_MS = 500
 
 
 async def stats_of(services: Services) -> bytes:
-    """The replicated counts as this node has them. With a queue per customer there are thousands,
-    which a thread writes."""
+    """Encodes the cluster's counts from this node's state. Uses a thread if there are many
+    queues."""
     raft = services.raft
     state = raft.state
     queues, by_status, totals = (
@@ -53,15 +53,16 @@ async def get_stats(call: Call[None, Query]) -> bytes:
 @routes.add(
     "GET",
     "/metrics",
-    "Prometheus metrics of the asked node",
+    "Get this node's Prometheus metrics",
     need=READ,
     gives="text/plain",
     local=True,
 )
 async def get_metrics(call: Call[None, Query]) -> web.Response:
     metrics, raft = call.services.metrics, call.services.raft
-    if metrics.is_behind and raft.caught_up:  # as far as it has heard
-        with suppress(ReadError):  # nobody can tell now: the totals come with a later scrape
+    # `caught_up` only covers the commits that this node has heard of.
+    if metrics.is_behind and raft.caught_up:
+        with suppress(ReadError):  # Without a quorum, a later scrape gets the totals.
             await raft.read_index(CATCH_UP_MS)
             metrics.is_behind = False
     return web.Response(body=await metrics.rendered(), headers={"Content-Type": content_type()})

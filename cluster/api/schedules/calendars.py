@@ -1,6 +1,6 @@
-"""/v1/calendars: named days that schedules look at. Explicit dates, replicated and editable.
+"""/v1/calendars: named lists of explicit dates, such as holidays, that schedules refer to.
 
-A schedule that names a calendar is planned anew when it changes, by the leader.
+When a calendar changes, the leader replans every schedule that uses it.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _answer(row: CalendarRow) -> wire.CalendarView:
 
 
 def _imports(row: CalendarRow) -> Any:
-    """Records, which programs read as a `dict`."""
+    """Decodes the calendar's import records. The public type of this field is `dict`."""
     return msgspec.json.decode(row.source, type=list[wire.ImportRecord]) if row.source else []
 
 
@@ -94,7 +94,8 @@ async def _put(
     imports: list[wire.ImportRecord],
     seen: CalendarRow | None,
 ) -> CalendarRow | None:
-    """The calendar as it is now; None when it changed since it was `seen`."""
+    """Stores the calendar and returns it. Returns None if it has changed since the version
+    `seen`."""
     if len(named) > wire.DAYS_MAX:
         raise ProblemError(
             "validation", f"a calendar has at most {wire.DAYS_MAX:,} days", pointer=""
@@ -142,19 +143,20 @@ async def create_calendar(call: Call[wire.CalendarRequest, Query]) -> web.Respon
     if calendars.calendar(services.raft.state, request.name) is not None:
         raise ProblemError("conflict", f"{request.name} exists already", pointer="/name")
     row = await _put(services, request.name, named, request.description, [], None)
-    assert row is not None  # any version is right
+    assert row is not None  # No version was expected, so there is no conflict.
     return _created(row)
 
 
 @routes.add(
     "POST",
     "/v1/calendars/import",
-    "Take public holidays or an exchange's closing days into a calendar",
+    "Import public holidays or an exchange's closing days into a calendar",
     need=OPERATE,
     problems=("import_unavailable", "version_mismatch"),
 )
 async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.CalendarView:
-    """The dates are looked up once and stored: another release of the package changes nothing."""
+    """The dates are looked up once and stored, so upgrading the `holidays` package does not change
+    them."""
     request = call.body
     found = await asyncio.to_thread(holiday_import.holidays_of, request)
     record = wire.ImportRecord(
@@ -194,11 +196,11 @@ async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
 @routes.add(
     "PUT",
     "/v1/calendars/{name}",
-    "Create a calendar or set all of its days",
+    "Create a calendar or replace all of its days",
     need=OPERATE,
     places={"name": wire.CalendarName},
     answer=wire.CalendarView,
-    also=(Also(201, wire.CalendarView, "It is new"),),
+    also=(Also(201, wire.CalendarView, "The calendar was created"),),
 )
 async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamResponse:
     services = call.services
@@ -206,7 +208,7 @@ async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamRes
     is_new = calendars.calendar(services.raft.state, request.name) is None
     named = named_days(request.days, "/days")
     row = await _put(services, request.name, named, request.description, [], None)
-    assert row is not None  # any version is right
+    assert row is not None  # No version was expected, so there is no conflict.
     return _created(row) if is_new else respond(_answer(row))
 
 
@@ -242,13 +244,16 @@ async def change_calendar(call: Call[wire.CalendarChange, Query]) -> wire.Calend
 
 
 def _busy(name: str) -> ProblemError:
-    return ProblemError("version_mismatch", f"{name} keeps changing; nothing was done, try again")
+    return ProblemError(
+        "version_mismatch",
+        f"other requests keep changing the calendar {name}; nothing was done, try again",
+    )
 
 
 @routes.add(
     "DELETE",
     "/v1/calendars/{name}",
-    "Delete a calendar that no schedule names",
+    "Delete a calendar that no schedule uses",
     need=OPERATE,
     problems=("unknown_calendar", "in_use"),
 )

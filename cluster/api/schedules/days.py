@@ -1,4 +1,4 @@
-"""Days: `2026-12-25`, or a label with it, to people; a number since 1970 to the machine."""
+"""Converts between dates in the API, such as `2026-12-25`, and stored days since 1970."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ Named = dict[int, str]  # days since 1970 with their labels
 
 
 def named_days(days: list[date | LabelledDay], where: str) -> Named:
-    """Raises ProblemError that points to a day before 1970 or one that is given twice."""
+    """Maps day numbers to labels. Raises ProblemError for a date before 1970 or a duplicate
+    date."""
     named: Named = {}
     for index, day in enumerate(days):
         given = day if isinstance(day, LabelledDay) else LabelledDay(day)

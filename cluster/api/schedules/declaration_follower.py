@@ -21,15 +21,16 @@ POLL_S = 2.0
 async def _follow(
     services: Services, checked: dict[str, int], only: Collection[str] | None = None
 ) -> bool:
-    """A node without schedules never loads the modules that this needs."""
+    """Calls `follow_declarations`, imported lazily so that a node without schedules never loads
+    it."""
     from cluster.api.schedules.omissions import follow_declarations
 
     return await follow_declarations(services, checked, only)
 
 
 async def follow_at_once(services: Services, tasks: Collection[str]) -> None:
-    """For a request that has changed the declarations of these tasks. That change stands even if
-    this fails, because `DeclarationFollower` does the rest."""
+    """Updates the schedules of these tasks right after a request has changed their declarations. If
+    this fails, `DeclarationFollower` finishes the work later."""
     if tasks and len(services.raft.state.tables[ScheduleOmissionTable]):
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _follow(services, {}, tasks)

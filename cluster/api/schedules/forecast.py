@@ -1,6 +1,4 @@
-"""What a schedule will do: its next runs, those of one that does not exist yet, and what a change
-would add and remove. Changes nothing.
-"""
+"""Read-only routes that show a schedule's next runs, preview a new schedule, and diff a change."""
 
 from __future__ import annotations
 
@@ -40,11 +38,11 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
 @routes.add(
     "GET",
     "/v1/schedules/{schedule_id}/next",
-    "Show the next runs, odd ones with their reason",
+    "Show a schedule's next runs, with the reasons for irregular runs",
     need=READ_QUEUE,
 )
 async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
-    """A pause is not looked at, as it may end at any time."""
+    """A pause is ignored, because it may end at any time."""
     view, query = find(call.services, call.path("schedule_id")), call.query
     coming = Coming(call.services, view.plan, view.id, _left(view.max_executions, view.executions))
     after_ms = _after_ms(call.services, query.after)
@@ -54,7 +52,7 @@ async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
 @routes.add(
     "POST",
     "/v1/schedules/preview",
-    "Show what a schedule would do, without making it",
+    "Preview a schedule's runs without creating it",
     need=READ_QUEUE,
 )
 async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forecast:
@@ -80,7 +78,7 @@ def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
 async def checked(
     services: Services, plan: Plan, request: wire.ScheduleRequest, schedule_id: str, now_ms: int
 ) -> Plan:
-    """The canonical plan. Raises ProblemError."""
+    """Validates the plan and returns its canonical form. Raises ProblemError."""
     try:
         plan, _ = await services.planner.plan_put(plan, schedule_id, now_ms)
     except TimingError as error:
@@ -89,7 +87,8 @@ async def checked(
 
 
 class Coming(NamedTuple):
-    """What a schedule will do from now on; `left` is how often it may still run, None for ever."""
+    """Computes a schedule's upcoming runs. `left` is the number of runs remaining, or None for no
+    limit."""
 
     services: Services
     plan: Plan
@@ -99,7 +98,8 @@ class Coming(NamedTuple):
     async def after(
         self, after_ms: int, count: int, omitted: bool = False
     ) -> tuple[list[Occurrence | Omitted], bool]:
-        """The next `count` after a moment, and whether they are all there will ever be."""
+        """Returns the next `count` occurrences after `after_ms`, and whether the schedule ends with
+        them."""
         planner, now_ms = self.services.planner, self.services.clock.now_ms()
         left = self.left
         if left and after_ms > now_ms:
@@ -153,7 +153,7 @@ async def _next(
     body_optional=False,
 )
 async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
-    """The body is what PATCH takes: the fields that would change, null for those that would go."""
+    """The body is the same as for PATCH: the fields to change, with null for fields to remove."""
     services = call.services
     view = find(services, call.path("schedule_id"))
     kind = call.request.headers.get("Content-Type")
@@ -179,7 +179,7 @@ async def _diff(
     added = [o for o in after if o.nominal_ms not in old and o.nominal_ms <= until_ms]
     removed = [o for o in before if o.nominal_ms not in new and o.nominal_ms <= until_ms]
     was = definition_of(view)
-    await asyncio.sleep(0)  # each may have tens of thousands of times
+    await asyncio.sleep(0)  # Each definition may list tens of thousands of times.
     becomes = definition_of(command)
     await asyncio.sleep(0)
     return wire.ScheduleDiff(
@@ -196,7 +196,7 @@ async def _diff(
 
 
 def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
-    """Up to where all lists are complete: where the first of those ends that go on."""
+    """Returns the time up to which all lists are complete: the earliest end of a truncated list."""
     ends = [found[-1].nominal_ms for found, is_all in parts if found and not is_all]
     if ends:
         return min(ends)

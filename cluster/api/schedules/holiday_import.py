@@ -1,7 +1,8 @@
-"""Public holidays as explicit dates, from the optional package `holidays`.
+"""Looks up public holidays with the optional package `holidays`.
 
-Asked once, when a calendar is imported: what is replicated are the dates, so that no node's release
-of that package decides when something fires. It takes a while to load: call it off the loop.
+The lookup happens once, on import, and only the dates are replicated. A node's version of the
+package therefore never decides when a schedule fires. Loading it is slow, so call this module in a
+thread.
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ from quorate.wire.calendars import ImportRequest
 
 
 def holidays_of(request: ImportRequest) -> Named:
-    """Days since 1970 and their labels. Raises ProblemError that names the field."""
+    """Returns the holidays as days since 1970 with labels. Raises ProblemError that names the
+    field."""
     library = _library()
     years = sorted(set(request.years))
     if request.exchange is not None:
         found = _of_exchange(library, request.exchange, years)
     else:
-        assert request.country is not None  # by the rules of the request
+        assert request.country is not None  # Request validation ensures this.
         found = _of_country(library, request.country, request.subdivision, years)
     named = {day.toordinal() - EPOCH_ORDINAL: label for day, label in found.items()}
     if not named:
@@ -69,7 +71,7 @@ def _unknown(what: str, given: str, known: Iterable[str], example: str) -> str:
 
     close = get_close_matches(given.upper(), list(known), n=1)
     hint = f"did you mean {close[0]}?" if close else f"write {example}"
-    return f"{given!r} is no known {what}: {hint}"
+    return f"{given!r} is not a known {what}: {hint}"
 
 
 def _invalid(pointer: str, text: str) -> ProblemError:

@@ -1,5 +1,7 @@
-"""A schedule's request, whose rules are kept, to a plan, as data. What the plan means in time is
-judged by `policy.timing`, whose refusals get their place in the request here. Reads no clock.
+"""Converts a validated schedule request into a `Plan`, without reading a clock.
+
+`policy.timing` checks the plan's timing, and this module maps its errors to fields of the
+request.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ OFF_PEAK = Window(22 * 3600, 6 * 3600)
 
 
 def plan_of(request: wire.ScheduleRequest, now_ms: int) -> Plan:
-    """The plan, still unchecked. An interval without an anchor counts from `start_at`, or else from
-    `now_ms`. Raises ProblemError for what no plan can say."""
+    """Builds the plan, without checking its timing. An interval without an anchor counts from
+    `start_at`, or else from `now_ms`. Raises ProblemError for values that a plan cannot hold."""
     start_ms, end_ms = _bounds(request)
     anchor_ms = start_ms if request.start_at is not None else now_ms
     triggers = _triggers(request, anchor_ms)
@@ -84,20 +86,20 @@ def _trigger(request: TriggerRequest, place: str, anchor_ms: int) -> Trigger:
     times = [round(time.timestamp() * 1000) for time in request.at or ()]
     if times and not 0 <= min(times) <= max(times) < INSTANT_MS_END:
         for n, time in enumerate(request.at or ()):
-            moment_ms(time, f"{place}/at/{n}")  # says which one
+            moment_ms(time, f"{place}/at/{n}")  # Raises an error that names the bad item.
     return Trigger(at_ms=tuple(sorted(set(times))))
 
 
 def _epoch_ms(moment: datetime) -> int:
-    """Unchecked: there may be tens of thousands."""
+    """Converts to epoch milliseconds without validation, because there may be tens of thousands."""
     return round(moment.timestamp() * 1000)
 
 
 def moment_ms(moment: datetime, pointer: str) -> int:
-    """Epoch milliseconds; the replicated time has none before 1970."""
+    """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
     epoch_ms = instant_ms(moment, pointer)
     if epoch_ms < 0:
-        raise refuse(pointer, "this moment lies before 1970")
+        raise refuse(pointer, "this time is before 1970")
     return epoch_ms
 
 
@@ -105,7 +107,7 @@ def _bounds(request: wire.ScheduleRequest) -> tuple[int, int]:
     start_ms = moment_ms(request.start_at, "/start_at") if request.start_at is not None else 0
     end_ms = moment_ms(request.end_at, "/end_at") if request.end_at is not None else 0
     if request.end_at is not None and end_ms <= start_ms:
-        raise refuse("/end_at", "this moment must come after start_at")
+        raise refuse("/end_at", "this time must come after start_at")
     return start_ms, end_ms
 
 
@@ -125,8 +127,8 @@ def _window(request: WindowRequest | BlackoutRequest, place: str) -> Window:
     if start_s == end_s:
         raise refuse(
             f"{place}/to",
-            f"from {request.from_} to {request.to} is no time at all: write 00:00 to 24:00 for "
-            "the whole day",
+            f"the window from {request.from_} to {request.to} is empty: write 00:00 to "
+            "24:00 for the whole day",
         )
     weekdays = sorted({WEEKDAYS.index(day) for day in request.weekdays or ()})
     return Window(start_s, end_s, tuple(weekdays))
@@ -160,7 +162,7 @@ def _span(request: BlackoutRequest, place: str) -> Span:
     from_ms = _parsed_ms(request.from_, f"{place}/from")
     until_ms = _parsed_ms(request.to, f"{place}/to")
     if until_ms <= from_ms:
-        raise refuse(f"{place}/to", "this moment must come after from")
+        raise refuse(f"{place}/to", "`to` must come after `from`")
     return Span(from_ms, until_ms)
 
 
@@ -170,30 +172,33 @@ def _parsed_ms(text: str, pointer: str) -> int:
     except ValueError:
         raise refuse(
             pointer,
-            f"{text!r:.40} is neither a moment like 2026-12-24T00:00:00Z nor a time of day "
-            "like 12:00",
+            f"{text!r:.40} is neither a timestamp like 2026-12-24T00:00:00Z nor a time of "
+            "day like 12:00",
         ) from None
 
 
 def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) -> None:
-    """A one-shot that is over is a typing error in something new; in something that is declared
-    again and again it is history."""
+    """Raises ProblemError if a one-off time or the end has passed. Call this only for new
+    definitions: there a past time is a mistake, but in a definition that is declared again it is
+    normal."""
     if any(trigger.at_ms and trigger.at_ms[0] <= now_ms for trigger in plan.triggers):
         lists = [("", request.at)]
         lists += [(f"/any_of/{n}", each.at) for n, each in enumerate(request.any_of or ())]
         for place, times in lists:
             for number, time in enumerate(times or ()):
                 if _epoch_ms(time) <= now_ms:
-                    raise refuse(f"{place}/at/{number}", "this moment has passed")
+                    raise refuse(f"{place}/at/{number}", "this time has passed")
     if plan.end_ms and plan.end_ms <= now_ms:
-        raise refuse("/end_at", "this moment has passed")
+        raise refuse("/end_at", "this time has passed")
 
 
 def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Plan:
-    """The plan with the stored anchor wherever the request leaves it to us.
+    """Returns the plan with the stored anchor for each unchanged interval that the request gives no
+    anchor for.
 
-    So a definition that is declared again is the same one, and its interval goes on in step. What
-    has a start counts from there."""
+    Declaring a schedule again thus gives the same definition, and its interval keeps its phase. A
+    schedule with `start_at` counts from that time instead.
+    """
     if request.start_at is not None:
         return plan
     triggers = list(plan.triggers)
@@ -225,14 +230,15 @@ OF_JOBS = tuple(
 
 
 def schedule_request(request: JobRequest) -> wire.ScheduleRequest:
-    """The schedule that a job request with `schedule` asks for."""
+    """Converts a job request that has a `schedule` field into a schedule request."""
     fields: dict[str, Any] = {name: getattr(request, name) for name in OF_JOBS}
     timezone = "UTC" if request.timezone is None else request.timezone
     return wire.ScheduleRequest(timezone=timezone, **fields)
 
 
 def timing_problem(error: TimingError, request: wire.ScheduleRequest) -> ProblemError:
-    """The refusal of a plan, at its place in the request: a lone trigger is taken to be flat."""
+    """Converts a timing error into an error that points to the request's field. The planner reports
+    a single trigger as top-level fields, even if the request put it into `any_of`."""
     field, alone = error.field, request.any_of is not None and len(request.any_of) == 1
     if alone and field.split("/")[1] in ("schedule", "every_seconds", "at"):
         field = f"/any_of/0{field}"

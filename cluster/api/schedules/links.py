@@ -1,5 +1,5 @@
-"""What follows the runs of a schedule, and what these need: from the request to the command, and
-back to an answer that can be sent again."""
+"""Converts a schedule's follow-up jobs and requirements (keys, locks, resources) from the request
+to the command, and back to a response that is also a valid request."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NEEDS_NOTHING: dict[str, None] = dict.fromkeys(
 
 
 def links_of(definition: PutSchedule | ScheduleView) -> Links:
-    """What follows success, what follows failure, and what a run needs."""
+    """Returns the definition's `on_success`, `on_failure` and requirements."""
     if isinstance(definition, PutLinkedSchedule | ScheduleView):
         return definition.on_success, definition.on_failure, definition.needs
     return None, None, None
@@ -45,25 +45,25 @@ def links_of(definition: PutSchedule | ScheduleView) -> Links:
 def linked(
     services: Services, put: PutSchedule, request: wire.ScheduleRequest, stored: ScheduleView | None
 ) -> PutSchedule:
-    """The command with what the request says of the ends of runs and of their needs. Raises
-    ProblemError."""
+    """Adds the request's follow-up jobs and requirements to the command. Raises ProblemError."""
     settings = services.settings
     on_success = callback_of(request.on_success, "/on_success", settings)
     on_failure = callback_of(request.on_failure, "/on_failure", settings)
     needs = needs_of(request)
     if on_success is None and on_failure is None and needs is None:
         return put
-    told = "what follows runs of schedules, and what they need, takes"
-    require_level(services.raft.feature_level, SHARING, told)
+    given = "schedules with follow-up jobs, keys, locks or other requirements need"
+    require_level(services.raft.feature_level, SHARING, given)
     if stored is not None:
-        on_success = _same_maker(on_success, stored.on_success)
-        on_failure = _same_maker(on_failure, stored.on_failure)
+        on_success = _keep_creator(on_success, stored.on_success)
+        on_failure = _keep_creator(on_failure, stored.on_failure)
     fields: dict[str, Any] = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
     return PutLinkedSchedule(**fields, on_success=on_success, on_failure=on_failure, needs=needs)
 
 
 def opened(services: Services, view: ScheduleView) -> ScheduleView:
-    """The same with all payloads as they were given."""
+    """Decrypts the payloads of the schedule and its follow-up jobs in place, and returns the
+    view."""
     if services.data_keys.is_on:
         view.payload = plain(services, view.payload)
         view.on_success = _opened(services, view.on_success)
@@ -80,8 +80,9 @@ def _opened(services: Services, callback: Callback | None) -> Callback | None:
     )
 
 
-def _same_maker(callback: Callback | None, stored: Callback | None) -> Callback | None:
-    """What is stored, if another one only says the same again."""
+def _keep_creator(callback: Callback | None, stored: Callback | None) -> Callback | None:
+    """Returns the stored follow-up job if the new one differs only in its creator, else the new
+    one."""
     return stored if _without_maker(callback) == _without_maker(stored) else callback
 
 
@@ -98,7 +99,7 @@ def _without_maker(callback: Callback | None) -> Callback | None:
 
 
 def callback_answer(callback: Callback | None) -> Any:
-    """For a field that programs read as a `dict`."""
+    """Builds the response for a follow-up job. The public type of this field is `dict`."""
     if callback is None:
         return None
     spec = callback.spec
@@ -120,12 +121,12 @@ def callback_answer(callback: Callback | None) -> Any:
 
 
 def needs_answer(needs: Needs | None) -> dict[str, Any]:
-    """As a request says it, without what is left out."""
+    """Returns the requirements as request fields, without the empty fields."""
     needs = needs or NO_NEEDS
     keys = needs.keys.keys if needs.keys is not None else ()
     wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
     notes = read_notes(needs.notes)
-    told: dict[str, Any] = {
+    given: dict[str, Any] = {
         "keys": {shown(key.name): key.value for key in keys},
         "costs": {shown(key.name): key.cost for key in keys if key.cost != 1},
         "locks": [*map(shown, needs.locks)],
@@ -136,4 +137,4 @@ def needs_answer(needs: Needs | None) -> dict[str, Any]:
         "description": notes.description,
         "metadata": notes.metadata,
     }
-    return {name: value for name, value in told.items() if value}
+    return {name: value for name, value in given.items() if value}

@@ -1,7 +1,7 @@
-"""The job options that a schedule's request left out follow the declaration of its task.
+"""Keeps the job options that a schedule's request omitted in step with its task's declaration.
 
-A schedule holds its final options, so that starting a run needs no declaration. Beside them the
-state records which options the request gave, and which queues its key could use. When a declaration
+A schedule holds its final options, so that starting a run needs no declaration. The state also
+records which options the request gave, and which queues its key could use. When a declaration
 changes, the leader computes the other options again on behalf of that key, and stores the schedule
 with the same plan and the same next run.
 
@@ -55,7 +55,7 @@ log = logging.getLogger("quorate.schedules")
 
 REASON = "declaration"
 PROPOSALS_AT_ONCE = 100
-IN_REQUEST_MAX = 1_000  # schedules that a declaring worker waits for
+IN_REQUEST_MAX = 1_000  # The most schedules that are updated while the declaring worker waits.
 LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
 _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 
@@ -68,7 +68,7 @@ def omissions_of(services: Services, schedule_id: str) -> Omissions | None:
 
 
 def request_of(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
-    """A request that gives every option of this definition."""
+    """Converts a stored definition into a request that gives every option explicitly."""
     return _decode.decode_json(encode_json(definition_of(definition)))
 
 
@@ -78,7 +78,7 @@ def request_of(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
 def filled(
     services: Services, request: wire.ScheduleRequest
 ) -> tuple[wire.ScheduleRequest, Omissions | None]:
-    """A whole definition with its declared defaults, and the record of what it left out."""
+    """Returns the request with its task's declared defaults, and the record of what it omitted."""
     complete = with_defaults(services, request)
     if services.raft.feature_level < ISOLATION:
         return complete, None

@@ -1,7 +1,6 @@
-"""What a schedule did: the jobs of its occurrences, and what was left out and why.
+"""Routes that show a schedule's runs, and its skipped occurrences with their reasons.
 
-Both come from two sources, what is alive (the state) and what is over (this node's history), and
-are told as one list, newest first.
+Both merge the replicated state (unfinished jobs) with this node's history, newest first.
 """
 
 from __future__ import annotations
@@ -29,26 +28,26 @@ from quorate.wire import schedules as wire
 routes = Routes("schedules")
 
 REASONS = {
-    "overlap": "another run was alive",
-    "buffer_full": "as many as may wait were waiting",
+    "overlap": "another run was still active",
+    "buffer_full": "the buffer of waiting runs was full",
     "replaced": "a newer occurrence took its place",
     "max_executions": "the last allowed run had started",
-    "backlog_full": "more were late than may wait",
+    "backlog_full": "the backlog of late runs was full",
     "deleted": "the schedule was deleted",
     "too_old": "older than catchup_window_seconds",
-    "catchup_skip": "missed while nobody could start it",
+    "catchup_skip": "missed while the cluster could not start it",
     "merged": "one run for several that were missed",
     "bound": "more were missed than catchup_max_runs",
     "gap": "this local time did not exist",
-    "holiday": "a day of its calendar",
+    "holiday": "the day is in the schedule's calendar",
     "blackout": "in a blackout",
     "window": "outside its windows",
-    "excluded": "named by except",
+    "excluded": "excluded by `except`",
     "paused": "the schedule was paused",
-    "quota": "the tenant had as many pending jobs as it may",
+    "quota": "the tenant had reached its quota of pending jobs",
     "ran_ahead": "it had run already, while the cluster's time was wrong",
-    "uncounted": "at least one, in a stretch too long to be counted",
-    "exhausted": "nothing comes any more",
+    "uncounted": "at least one, in a period too long to count",
+    "exhausted": "the schedule has no further occurrences",
     "asked": "asked to stop",
     "terminated": "stopped at once",
 }
@@ -59,8 +58,8 @@ KINDS = {
     "merged": "left out",
     "buffered": "waits for a run to end",
     "catchup": "late, waits for its turn",
-    "cancelled_other": "older runs in its way",
-    "replanned": "planned anew",
+    "cancelled_other": "cancelled older runs",
+    "replanned": "replanned",
     "changed": "definition changed",
     "backfill_started": "backfill started",
     "backfill_stopped": "backfill stopped",
@@ -71,9 +70,10 @@ KINDS = {
 async def runs_of(
     services: Services, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
 ) -> list[JobView]:
-    """Up to `limit` runs with ids below `before_id` (0: from the newest), newest first."""
+    """Returns up to `limit` runs with ids below `before_id` (0 for no bound), newest first."""
     state = services.raft.state
-    # Looked at before and after: a run that ends while the disk is asked must not slip through.
+    # Read the state before and after the history, so that a run that finishes in between is not
+    # missed.
     asked = state, schedule_id, nominal_ms, before_id, limit
     found = {view.id: view for view in views.schedule_runs(*asked)}
     rows = await services.history.runs(schedule_id, nominal_ms, before_id or None, limit)
@@ -82,8 +82,8 @@ async def runs_of(
     return [found[job_id] for job_id in sorted(found, reverse=True)[:limit]]
 
 
-def _known(services: Services, schedule_id: str, found: object) -> None:
-    """A schedule that is gone may have a past; one that never was has none."""
+def _require_known(services: Services, schedule_id: str, found: object) -> None:
+    """Raises ProblemError if the schedule neither exists nor has any history."""
     if not found and views.schedule(services.raft.state, schedule_id) is None:
         raise unknown_schedule(schedule_id)
 
@@ -97,13 +97,13 @@ def _known(services: Services, schedule_id: str, found: object) -> None:
     problems=("history_unavailable",),
 )
 async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
-    """With `nominal` those of one occurrence: one, unless it was backfilled. Those of a deleted
-    schedule stay until the history forgets them."""
+    """`nominal` selects the runs of one occurrence, which has a single run unless it was
+    backfilled. The runs of a deleted schedule stay until the history prunes them."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     nominal_ms = None if query.nominal is None else instant_ms(query.nominal, "/nominal")
     before_id = decode_cursor(query.cursor)
     found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
-    _known(services, schedule_id, found)
+    _require_known(services, schedule_id, found)
     shown = found[: fitting(found[: query.limit])]
     more = len(found) > len(shown)
     return wire.RunsPage(
@@ -112,7 +112,8 @@ async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
 
 
 class TimelineCursor(NamedTuple):
-    """Where the next page of a timeline goes on: below this event and below this job."""
+    """A position in a timeline. The next page has the events below `seq` and the jobs below
+    `job_id`."""
 
     seq: int = 0
     job_id: int = 0
@@ -134,8 +135,8 @@ class TimelineCursor(NamedTuple):
         return cls(int(seq[:19]), int(job_id[:19]))
 
 
-class Told(NamedTuple):
-    """Something of a timeline and the place behind it."""
+class TimelineEntry(NamedTuple):
+    """One timeline entry, with the values from which the next cursor is built."""
 
     at_ms: int
     answer: wire.ScheduleEvent
@@ -146,36 +147,38 @@ class Told(NamedTuple):
 @routes.add(
     "GET",
     "/v1/schedules/{schedule_id}/timeline",
-    "Tell what happened to a schedule, newest first",
+    "Show a schedule's timeline, newest first",
     need=READ_QUEUE,
     past=True,
     problems=("history_unavailable",),
 )
 async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTimeline:
-    """Launches, and every occurrence that was not launched with the reason."""
+    """Lists the started runs, and every skipped occurrence with its reason."""
     services, limit, schedule_id = call.services, call.query.limit, call.path("schedule_id")
     place = TimelineCursor.read(call.query.cursor)
     events = await services.history.schedule_events(schedule_id, place.seq or None, limit + 1)
     runs = await runs_of(services, schedule_id, None, place.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
-    told = [_of_event(event) for event in events] + [_of_run(run) for run in runs]
+    entries = [_of_event(event) for event in events] + [_of_run(run) for run in runs]
     if not events and not call.query.cursor and view is not None:
-        told += [_of_ring(event) for event in view.events]  # a node that joined lately
-    _known(services, schedule_id, told)
-    told.sort(key=lambda each: (each.at_ms, each.seq, each.job_id), reverse=True)
-    shown = told[:limit]
+        # A node that joined recently has no history yet.
+        entries += [_of_ring(event) for event in view.events]
+    _require_known(services, schedule_id, entries)
+    entries.sort(key=lambda each: (each.at_ms, each.seq, each.job_id), reverse=True)
+    shown = entries[:limit]
     behind = TimelineCursor(
         min((each.seq for each in shown if each.seq), default=place.seq),
         min((each.job_id for each in shown if each.job_id), default=place.job_id),
     )
-    more = len(told) > limit
+    more = len(entries) > limit
     return wire.ScheduleTimeline(_folded(shown), behind.cursor if more else None)
 
 
-def _folded(told: list[Told]) -> list[wire.ScheduleEvent]:
-    """Like omissions in a row become one with a count; newest first, so older ones join newer."""
+def _folded(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
+    """Merges consecutive skips with the same reason into one entry with a count. The list is newest
+    first, so older entries are merged into the newer one."""
     folded: list[wire.ScheduleEvent] = []
-    for _, event, _, _ in told:
+    for _, event, _, _ in entries:
         newer = folded[-1] if folded else None
         if (
             newer is not None
@@ -193,19 +196,19 @@ def _folded(told: list[Told]) -> list[wire.ScheduleEvent]:
     return folded
 
 
-def _of_event(event: PastEvent) -> Told:
-    return Told(event.at_ms, _answer(event), event.seq, 0)
+def _of_event(event: PastEvent) -> TimelineEntry:
+    return TimelineEntry(event.at_ms, _answer(event), event.seq, 0)
 
 
-def _of_ring(event: ScheduleEvent) -> Told:
-    return Told(event.at_ms, _answer(event), 0, 0)
+def _of_ring(event: ScheduleEvent) -> TimelineEntry:
+    return TimelineEntry(event.at_ms, _answer(event), 0, 0)
 
 
-def _of_run(view: JobView) -> Told:
+def _of_run(view: JobView) -> TimelineEntry:
     launched = ScheduleEvent(
         view.created_ms, "launched", view.nominal_ms, view.nominal_ms, job_id=view.id
     )
-    return Told(view.created_ms, _answer(launched), 0, view.id)
+    return TimelineEntry(view.created_ms, _answer(launched), 0, view.id)
 
 
 def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
@@ -222,7 +225,7 @@ def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
 
 
 def _text(event: PastEvent | ScheduleEvent) -> str:
-    """What a person reads: `left out: another run was alive`."""
+    """Describes an event for people, such as `left out: another run was still active`."""
     what = KINDS.get(event.kind, event.kind)
     if event.kind in LAUNCHES:
         return f"{what}: job {event.job_id}"

@@ -1,4 +1,4 @@
-"""What may be asked of schedules in an address."""
+"""The query parameters of the schedule routes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class SchedulesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 
 class NextQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`omitted`: also those that calendars, windows, blackouts or clock changes take out."""
+    """`omitted` also lists occurrences that calendars, windows, blackouts or DST changes remove."""
 
     count: Count = COUNT_DEFAULT
     after: Instant | None = None
@@ -33,7 +33,7 @@ class DiffQuery(Query, forbid_unknown_fields=True, frozen=True):
 
 
 class RunsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`nominal`: only runs of the occurrence planned for this moment."""
+    """`nominal` selects the runs of the occurrence that was planned for this time."""
 
     nominal: Instant | None = None
     limit: Annotated[int, Meta(ge=1, le=500)] = 50

@@ -1,4 +1,4 @@
-"""Schedules to answers: a plan back to the words of the request that made it, rows to documents."""
+"""Converts stored schedules and their plans into API responses, using the fields of a request."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from quorate.wire import schedules as wire
 
 RUNNING_SHOWN_MAX = 100
 EXPLANATIONS_CACHED = 4096
-TIMES_CACHED = 128  # lists of up to a thousand
+TIMES_CACHED = 128  # Each cached list has up to a thousand times.
 NO_TRIGGER = wire.TriggerAnswer()
 
 
 def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
-    """What a request would say to make this schedule."""
+    """Returns the definition that would create this schedule."""
     plan, spec = view.plan, view.spec
-    assert plan is not None  # only commands of old logs have none
+    assert plan is not None  # Only commands in old logs have no plan.
     on_success, on_failure, needs = links_of(view)
     flat = _trigger(plan.triggers[0]) if len(plan.triggers) == 1 else NO_TRIGGER
     return wire.ScheduleDefinition(
@@ -75,7 +75,8 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
     )
 
 
-# What programs read as a `dict`, and times that are text already, is `Any` from here on.
+# The helpers below return `Any` where the public field is typed as a `dict`, or where a time is
+# already formatted as text.
 
 
 def _trigger(trigger: Trigger) -> Any:
@@ -94,8 +95,8 @@ def _times(at_ms: tuple[int, ...]) -> Any:
 
 
 async def render_times(clock: Clock, *plans: Plan) -> None:
-    """So that an answer with tens of thousands of times can be made at once: others run while
-    these are rendered."""
+    """Formats the plans' times into the cache, yielding to the event loop in between. A response
+    with tens of thousands of times can then be built without blocking."""
     slices = Slices(clock)
     for trigger in (each for plan in plans for each in (*plan.triggers, *plan.unless)):
         _times(trigger.at_ms)
@@ -103,7 +104,7 @@ async def render_times(clock: Clock, *plans: Plan) -> None:
 
 
 def moment(epoch_ms: int) -> Any:
-    """As `time_text`, for moments that are there even when they are 1970."""
+    """Formats a timestamp like `time_text`, but treats 0 as 1970 instead of as missing."""
     return time_text(epoch_ms) or "1970-01-01T00:00:00.000Z"
 
 
@@ -136,7 +137,7 @@ def _span(span: Span) -> Any:
 
 
 def waiting(view: ScheduleView) -> int:
-    """Occurrences and runs by hand that wait for a run to end; backfills tell their own."""
+    """Counts the occurrences and manual runs that wait for a run to end, excluding backfills."""
     return view.late + view.buffered + view.manual
 
 
@@ -146,12 +147,14 @@ def _explanation(plan: Plan, seed: str) -> str:
 
 
 def explanation(plan: Plan, schedule_id: str) -> str:
-    """The plan as a sentence. Like plans share one, as a list may show hundreds."""
+    """Describes the plan in a sentence. Equal plans share a cache entry, because a list may show
+    hundreds."""
     return _explanation(plan, schedule_id if is_drawn(plan) else "")
 
 
 def whole_definition(view: ScheduleView) -> bytes:
-    """With all names in full, and payloads as they are stored: in the open, or not."""
+    """Returns the definition as JSON, with tenant prefixes and with payloads in their stored,
+    possibly encrypted, form."""
     who = WHO.set(ANYBODY)
     try:
         return b'{"id":%b,%b' % (encode_json(view.id), encode_json(definition_of(view))[1:])
@@ -203,7 +206,7 @@ def changed_answer(
     view: ScheduleView,
     before: ScheduleView | None,
 ) -> wire.ScheduleChange:
-    """What a PUT or PATCH did, told for people, too."""
+    """Builds the response of a PUT or PATCH, with a readable summary of the change."""
     changes = field_changes(definition_of(before), definition_of(view)) if before else []
     if before is None:
         text = f"the first run is {_next_text(view.next_fire_ms)}"
@@ -227,13 +230,14 @@ def resumed_answer(view: ScheduleView, missed: list[Missed]) -> wire.ScheduleRes
 def field_changes(
     before: wire.ScheduleDefinition, after: wire.ScheduleDefinition
 ) -> list[wire.FieldChange]:
-    """The fields that differ, in the order of the document."""
+    """Lists the fields that differ between two definitions, in document order."""
     old, new = _values_of(before), _values_of(after)
     return [wire.FieldChange(name, old[name], new[name]) for name in new if old[name] != new[name]]
 
 
 def _values_of(definition: wire.ScheduleDefinition) -> dict[str, Any]:
-    """A payload may hold a number such as 1e999, which cannot be decoded and so stays text."""
+    """Converts a definition to a dict. A number such as 1e999 cannot be decoded and stays a
+    string."""
     text = msgspec.json.encode(definition)
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
@@ -243,13 +247,13 @@ def _values_of(definition: wire.ScheduleDefinition) -> dict[str, Any]:
 
 
 def change_text(changes: list[wire.FieldChange], before_ms: int, after_ms: int) -> str:
-    """What changed and what it does to the next run, as a sentence a person can check."""
+    """Summarizes the changed fields and their effect on the next run in one sentence."""
     if not changes:
         return "nothing changed"
-    told = "; ".join(map(_change_text, changes))
+    summary = "; ".join(map(_change_text, changes))
     if before_ms == after_ms:
-        return f"{told}; the next run stays {_next_text(after_ms)}"
-    return f"{told}; the next run is {_next_text(after_ms)} instead of {_next_text(before_ms)}"
+        return f"{summary}; the next run stays {_next_text(after_ms)}"
+    return f"{summary}; the next run is {_next_text(after_ms)} instead of {_next_text(before_ms)}"
 
 
 def _change_text(change: wire.FieldChange) -> str:

@@ -1,4 +1,4 @@
-"""/v1/schedules: recurring jobs. The leader computes fire times; here they are only described."""
+"""/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring jobs)."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
 routes = Routes("schedules")
 
 
-IF_NONE_MATCH = Header("If-None-Match", "`*`: only if there is none of this id.")
+IF_NONE_MATCH = Header(
+    "If-None-Match", "With `*`, the request succeeds only if no schedule has this id."
+)
 
 _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
     dict[str, Raw], False, wire.ScheduleRequest
@@ -91,7 +93,7 @@ async def create_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Respon
 async def create_from_job(
     call: Call[JobRequest, Query], request: JobRequest, key: RequestKey
 ) -> web.Response:
-    """POST /v1/jobs with `schedule`."""
+    """Handles POST /v1/jobs with a `schedule` field by creating a schedule."""
     return await create_once(call.services, schedule_request(request), key)
 
 
@@ -110,10 +112,11 @@ def etag(view: ScheduleView) -> dict[str, str]:
 async def put(
     services: Services, request: wire.ScheduleRequest, key: RequestKey
 ) -> tuple[ScheduleView, bool]:
-    """Create it; True when the same request created it before.
+    """Creates a schedule. Returns it, and whether the same request had already created it.
 
-    With an idempotency key a repetition meets what the first request made: under the id that it
-    names, or else under one that follows from the key."""
+    With an idempotency key, a retry finds the first request's schedule under the given id, or else
+    under an id derived from the key.
+    """
     schedule_id = own(request.id or (_id_of(key.key) if key.key else ""))
     if key.key and (known := await _made_before(services, request, schedule_id)):
         return known, True
@@ -125,15 +128,15 @@ async def put(
     if created is not Rejected.CONFLICT:
         raise refusal(created)
     if key.key and (known := await _made_before(services, request, schedule_id)):
-        return known, True  # in this very moment
+        return known, True  # A concurrent retry has just created it.
     raise refusal(created, "/id") if request.id is not None else refusal(Rejected.KEY_MISMATCH)
 
 
 async def _made_before(
     services: Services, request: wire.ScheduleRequest, schedule_id: str
 ) -> ScheduleView | None:
-    """The schedule, if it is there and as this request makes it: asked before anything is refused,
-    because moments that it names may have passed since it was made."""
+    """Returns the schedule if it exists and matches this request. Call this before validating
+    times, because they may have passed since the first request."""
     existing = known(services, schedule_id)
     if existing is None:
         return None
@@ -154,7 +157,10 @@ async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.Schedule
     limit, seen = call.query.limit, WHO.get().seen
     if call.query.order == "next_run":
         if call.query.cursor:
-            raise refuse("/cursor", "the order next_run has one page: ask for a larger limit")
+            raise refuse(
+                "/cursor",
+                "the order next_run has only one page: use a larger limit instead of a cursor",
+            )
         search = views.next_schedules(call.services.raft.state, limit, seen)
         soonest = await Slices(call.services.clock).run(search)
         return Page(await fitting_answers(call.services, _answers(call, soonest)), None)
@@ -193,19 +199,19 @@ async def get_schedule(call: Call[None, Query]) -> web.Response:
     "Create a schedule or replace its definition",
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleChange,
-    also=(Also(201, wire.ScheduleChange, "It is new"),),
+    also=(Also(201, wire.ScheduleChange, "The schedule was created"),),
     headers=(IF_MATCH, IF_NONE_MATCH),
     tells=(ETAG,),
     places={"schedule_id": wire.ScheduleId},
     problems=("conflict", "version_mismatch"),
 )
 async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
-    """201 when it is new. History and counts stay, and so does a pause unless `paused` is given; a
-    definition that is stored already changes nothing."""
+    """Returns 201 for a new schedule. An existing schedule keeps its history and counts, and stays
+    paused unless `paused` is given. Sending the stored definition again changes nothing."""
     schedule_id = call.path("schedule_id")
     if not re.match(SCHEDULE_ID, schedule_id):
         raise refuse(
-            "/id", f"{schedule_id!r:.130} is no id of a schedule: write {SCHEDULE_ID_RULE}"
+            "/id", f"{schedule_id!r:.130} is not a valid schedule id: write {SCHEDULE_ID_RULE}"
         )
     wanted = whole(call.services, named(call.body, schedule_id))
     condition = condition_of(call.request)
@@ -226,8 +232,8 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
     problems=("version_mismatch",),
 )
 async def change_schedule(call: Call[None, Query]) -> web.Response:
-    """Takes any of the fields, none is required; null takes one back to its default. A new
-    `schedule`, `every_seconds`, `at` or `any_of` replaces the one that was there."""
+    """All fields are optional, and null resets a field to its default. A new `schedule`,
+    `every_seconds`, `at` or `any_of` replaces the previous trigger."""
     schedule_id = call.path("schedule_id")
     kind = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, kind, call.services.clock)
@@ -250,7 +256,7 @@ def _changed(stored: Stored) -> web.Response:
 @routes.add(
     "DELETE",
     "/v1/schedules/{schedule_id}",
-    "Delete a schedule; jobs it made stay",
+    "Delete a schedule; the jobs that it started are kept",
     need=SUBMIT_QUEUE,
     headers=(IF_MATCH,),
     tells=(UNDO,),
@@ -271,7 +277,7 @@ async def delete_schedule(call: Call[None, Query]) -> web.Response:
 @routes.add(
     "POST",
     "/v1/schedules/{schedule_id}/pause",
-    "Launch nothing more until resumed",
+    "Pause a schedule, so that it starts no runs until it is resumed",
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleView,
     headers=(IF_MATCH,),
@@ -292,7 +298,7 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
 @routes.add(
     "POST",
     "/v1/schedules/{schedule_id}/resume",
-    "Go on with the next occurrence after now",
+    "Resume a schedule with its next occurrence after now",
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleResumed,
     headers=(IF_MATCH,),
@@ -300,7 +306,7 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
     problems=("version_mismatch",),
 )
 async def resume_schedule(call: Call[Empty, Query]) -> web.Response:
-    """Answers what the pause left out; to make up for it, backfill that time."""
+    """The response says which occurrences the pause skipped. To run them, backfill that period."""
     services, schedule_id = call.services, call.path("schedule_id")
     version = version_asked(services, call.request, schedule_id)
     missed = await resume(services, find(services, schedule_id), version)

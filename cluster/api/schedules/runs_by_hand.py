@@ -1,4 +1,4 @@
-"""Runs beside the plan: now and with other options, or the occurrences of a time range."""
+"""Manual runs of a schedule: triggering a run now, and backfilling a time range."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ BACKFILL_RUNS_MAX = 10_000
 @routes.add(
     "POST",
     "/v1/schedules/{schedule_id}/trigger",
-    "Run the job now, apart from the plan",
+    "Trigger a run now, outside the schedule's plan",
     need=SUBMIT_QUEUE,
     once=True,
     answer=wire.Triggered,
@@ -85,7 +85,7 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
 @routes.add(
     "POST",
     "/v1/schedules/{schedule_id}/backfill",
-    "Run the occurrences of a time range",
+    "Backfill a schedule: run the occurrences of a past time range",
     need=SUBMIT_QUEUE,
     once=lambda body: not body.dry_run,
     answer=wire.Backfill,
@@ -95,8 +95,9 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     problems=("version_mismatch",),
 )
 async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Response:
-    """They are those of the plan as it is now, whatever ran then. One starts when the one before
-    has ended, or as `overlap` and `per_minute` say. A dry run answers 200 and only tells them."""
+    """The occurrences come from the current plan, regardless of what ran at the time. Each run
+    starts when the previous one has ended, unless `overlap` or `per_minute` say otherwise. A dry
+    run only lists the occurrences and returns 200."""
     services, request = call.services, call.body
     schedule_id = call.path("schedule_id")
     version_asked(services, call.request, schedule_id)
@@ -132,17 +133,18 @@ async def _nominals(
     view = find(services, schedule_id)
     from_ms, until_ms = moment_ms(request.from_, "/from"), moment_ms(request.to, "/to")
     if until_ms <= from_ms:
-        raise refuse("/to", "this moment must come after from")
+        raise refuse("/to", "`to` must come after `from`")
     if until_ms > services.clock.now_ms():
-        raise refuse("/to", "this moment is still to come: the plan runs what is due then")
+        raise refuse("/to", "this time is in the future, and a backfill only covers the past")
     found, complete = await services.planner.nominals(
         view.plan, view.id, from_ms, until_ms, BACKFILL_RUNS_MAX
     )
     if not complete:
         raise refuse(
             "/to",
-            f"the range has more than {len(found)} occurrences that can be found at once: end it "
-            f"at {time_text(found[-1] + 1) if found else 'an earlier moment'}",
+            f"the range has more than {len(found)} occurrences, which is too many for one "
+            "backfill: end it at "
+            f"{time_text(found[-1] + 1) if found else 'an earlier time'}",
         )
     return found
 
@@ -150,7 +152,7 @@ async def _nominals(
 @routes.add(
     "GET",
     "/v1/schedules/{schedule_id}/backfills",
-    "List backfills that go on, and the last ones that ended",
+    "List the running and the most recently finished backfills",
     need=READ_QUEUE,
 )
 async def list_backfills(call: Call[None, ReadQuery]) -> wire.Backfills:
@@ -180,7 +182,7 @@ def _progress(view: BackfillView) -> wire.BackfillProgress:
 @routes.add(
     "DELETE",
     "/v1/schedules/{schedule_id}/backfills/{backfill_id}",
-    "Stop a backfill; what has started goes on",
+    "Stop a backfill; runs that have started continue",
     need=SUBMIT_QUEUE,
 )
 async def stop_backfill(call: Call[None, Query]) -> None:

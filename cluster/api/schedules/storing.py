@@ -1,8 +1,8 @@
-"""Storing schedules: created once, put as a whole, or changed in part, each against a version.
+"""Creates, replaces and patches schedules with optimistic concurrency control.
 
-A definition that is stored already changes nothing, so code may declare its schedules at every
-start. An update compares and sets on the version it was computed from, and starts over when another
-one was faster.
+Storing an unchanged definition does nothing, so code may declare its schedules at every start. An
+update is a compare-and-set on the version that it was computed from, and is retried after a
+conflict.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ from quorate.wire.parsing.references import respelled
 
 IF_MATCH = Header(
     "If-Match",
-    'The version to change, like "3"; of another one nothing is changed.',
+    'The expected version, such as "3". If the schedule has another version, nothing is changed.',
     Annotated[str, Meta(pattern=r'^(\*|(W/)?"?(?!0+"?$)[0-9]{1,10}"?)$')],
 )
 ETAG = Header("ETag", "The version of the schedule, for If-Match.")
-TRIES_MAX = 8  # of one update that others overtake
+TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
 SOURCES = ("schedule", "every_seconds", "at", "any_of")
 MERGED = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
 
@@ -70,14 +70,14 @@ _decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class Condition(NamedTuple):
-    """What the headers If-Match and If-None-Match ask for."""
+    """The precondition that the headers If-Match and If-None-Match express."""
 
     version: int = 0  # 0: any
     must_exist: bool = False
     must_be_new: bool = False
 
     def check(self, view: ScheduleView | None) -> None:
-        """Raises version_mismatch."""
+        """Raises the problem `version_mismatch` if the schedule does not meet the precondition."""
         if view is None:
             if self.must_exist:
                 raise mismatch("there is no such schedule")
@@ -92,7 +92,7 @@ def mismatch(detail: str) -> ProblemError:
 
 
 def condition_of(request: web.Request) -> Condition:
-    """Raises ProblemError for a header that is none."""
+    """Parses the precondition headers. Raises ProblemError for a malformed If-Match."""
     must_be_new = request.headers.get("If-None-Match", "").strip() == "*"
     text = request.headers.get("If-Match")
     if text is None:
@@ -107,15 +107,15 @@ def condition_of(request: web.Request) -> Condition:
 
 
 def version_asked(services: Services, request: web.Request, schedule_id: str) -> int:
-    """The version that If-Match names, for the command to compare it once more; 0: any. Raises
-    version_mismatch."""
+    """Checks the precondition and returns the version for the command to check again, or 0 for any
+    version. Raises the problem `version_mismatch`."""
     condition = condition_of(request)
     condition.check(views.schedule(services.raft.state, schedule_id))
     return condition.version if services.raft.feature_level >= REPAIRS else 0
 
 
 class Stored(NamedTuple):
-    """A schedule as it is now, and as it was before an update."""
+    """The result of an update, with the schedule after and before it."""
 
     outcome: Outcome
     view: ScheduleView
@@ -138,7 +138,8 @@ def whole(services: Services, request: wire.ScheduleRequest) -> Wanted:
 def partly(
     services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
 ) -> Wanted:
-    """`request` is the stored definition with the fields `names` changed."""
+    """Prepares a partial update. `request` is the stored definition with the fields `names`
+    changed."""
     omissions = after_change(services, view, request, names)
     return Wanted(with_defaults(services, request, only=names), omissions, True)
 
@@ -146,7 +147,8 @@ def partly(
 async def command_for(
     services: Services, wanted: Wanted, schedule_id: str, stored: ScheduleView | None = None
 ) -> PutSchedule:
-    """`draft` with the record of what was left out. Raises ProblemError."""
+    """Builds the command like `draft`, and adds the record of omitted options. Raises
+    ProblemError."""
     command = await draft(services, wanted.request, schedule_id, stored)
     if wanted.omissions is None:
         return command
@@ -161,7 +163,8 @@ async def draft(
     schedule_id: str,
     stored: ScheduleView | None = None,
 ) -> PutSchedule:
-    """The command that stores the schedule, its next occurrence computed. Raises ProblemError."""
+    """Builds the command that stores the schedule, with its next occurrence. Raises
+    ProblemError."""
     now_ms = services.clock.now_ms()
     plan = plan_of(request, now_ms)
     _require_level(services, plan)
@@ -172,7 +175,7 @@ async def draft(
     try:
         plan, first = await services.planner.plan_put(plan, schedule_id, now_ms)
     except TimingError as error:
-        # What was stored while it still had a future may be declared again.
+        # A stored plan may be declared again even if it has no future occurrence now.
         if stored is None or plan != stored.plan:
             raise timing_problem(error, request) from None
     await asyncio.sleep(0)
@@ -207,7 +210,7 @@ async def draft(
 
 
 def _require_level(services: Services, plan: Plan) -> None:
-    """A member of an older release would lead with a schedule that it cannot read."""
+    """Refuses cron syntax that a member of an older release could not read if it became leader."""
     if services.raft.feature_level < REPAIRS:
         for trigger in (*plan.triggers, *plan.unless):
             if is_recent(trigger.cron):
@@ -221,9 +224,10 @@ def _require_level(services: Services, plan: Plan) -> None:
 async def create(
     services: Services, request: wire.ScheduleRequest, schedule_id: str
 ) -> ScheduleView | Rejected:
-    """A new schedule, or CONFLICT. Raises ProblemError."""
+    """Creates a schedule and returns it, or the rejection, such as CONFLICT. Raises
+    ProblemError."""
     now_ms = services.clock.now_ms()
-    await asyncio.sleep(0)  # between calculations that each take long for thousands of times
+    await asyncio.sleep(0)  # Yield between steps that are slow for thousands of times.
     refuse_past_times(plan_of(request, now_ms), request, now_ms)
     await asyncio.sleep(0)
     command = await command_for(services, whole(services, request), schedule_id)
@@ -241,7 +245,7 @@ async def update(
     build: Callable[[ScheduleView | None], Wanted],
     condition: Condition,
 ) -> Stored:
-    """Make the stored schedule what `build` says of it. Raises ProblemError."""
+    """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
     for _ in range(TRIES_MAX):
         before = known(services, schedule_id)
         condition.check(before)
@@ -264,11 +268,12 @@ async def update(
         assert isinstance(result, Rejected), result
         if result not in OVERTAKEN:
             raise refusal(result)
-    raise ProblemError("conflict", "others keep changing this schedule; try again")
+    raise ProblemError("conflict", "other requests keep changing this schedule; try again")
 
 
 async def _note_omissions(services: Services, view: ScheduleView, command: PutSchedule) -> bool:
-    """An equal definition may still give other options. False: another change came first."""
+    """Records which options were omitted, which can differ even if the definition is unchanged.
+    Returns False if a concurrent change came first."""
     if not isinstance(command, PutOpenSchedule):
         return True
     if command.omissions == omissions_of(services, view.id):
@@ -283,15 +288,16 @@ def _stored_definition(services: Services, schedule_id: str) -> bytes:
 
 
 def _version(services: Services, result: Scheduled, before: ScheduleView | None) -> int:
-    """Of the definition that was stored; below level REPAIRS the log does not say it."""
+    """Returns the version that was stored. Below feature level REPAIRS, the result does not carry
+    it."""
     if isinstance(result, Versioned):
         return result.version
     return before.version + 1 if before is not None else services.raft.state.first_version
 
 
 def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> ScheduleView:
-    """The definition that the command has stored, also if another one came right behind it: who is
-    told a version can change it, and must have seen what he overwrites."""
+    """Returns the schedule as this command stored it, even if another update followed at once. A
+    client can overwrite the version that it is given, so it must see that version's definition."""
     if view.version == version and same(view, command):
         return view
     assert command.plan is not None
@@ -321,7 +327,7 @@ OVERTAKEN = (
 
 
 async def _paused(services: Services, request: wire.ScheduleRequest, stored: Stored) -> Stored:
-    """The pause that the request asks for; one that says nothing leaves it as it is."""
+    """Pauses or resumes the schedule if the request's `paused` asks for it."""
     view = stored.view
     if request.paused is None or stored.before is None or request.paused == view.paused:
         return stored
@@ -333,7 +339,8 @@ async def _paused(services: Services, request: wire.ScheduleRequest, stored: Sto
     except NotLeader:
         if stored.outcome == "unchanged":
             raise
-        raise OutcomeUnknown from None  # half is done: another leader must not do it once more
+        # The definition is stored, so the request must not be repeated on another leader.
+        raise OutcomeUnknown from None
     now = find(services, view.id)
     if now.version != view.version:
         now = msgspec.structs.replace(view, paused=request.paused, note=request.note or "")
@@ -341,7 +348,8 @@ async def _paused(services: Services, request: wire.ScheduleRequest, stored: Sto
 
 
 async def resume(services: Services, view: ScheduleView, version: int = 0) -> list[Missed]:
-    """Go on after now; what the pause left out is recorded, not run. Raises ProblemError."""
+    """Resumes the schedule from now, and returns the occurrences that the pause skipped. They are
+    recorded but not run. Raises ProblemError."""
     if not view.paused:
         return []
     planner, now_ms = services.planner, services.clock.now_ms()
@@ -358,7 +366,7 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
 
 
 def same(view: ScheduleView, command: PutSchedule) -> bool:
-    """Whether the command would store what is stored."""
+    """Whether the command's definition equals the stored one."""
     return (
         view.spec == command.spec
         and literal(view.payload) == literal(command.payload)
@@ -372,7 +380,7 @@ def same(view: ScheduleView, command: PutSchedule) -> bool:
 
 
 def find(services: Services, schedule_id: str) -> ScheduleView:
-    """Raises unknown_schedule."""
+    """Returns the schedule with decrypted payloads. Raises the problem `unknown_schedule`."""
     view = known(services, schedule_id)
     if view is None:
         raise unknown_schedule(schedule_id)
@@ -380,7 +388,7 @@ def find(services: Services, schedule_id: str) -> ScheduleView:
 
 
 def known(services: Services, schedule_id: str) -> ScheduleView | None:
-    """With its payload as it was given."""
+    """Returns the schedule with decrypted payloads, or None if it does not exist."""
     view = views.schedule(services.raft.state, schedule_id)
     return view and opened(services, view)
 
@@ -390,15 +398,18 @@ def unknown_schedule(schedule_id: str) -> ProblemError:
 
 
 def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleRequest:
-    """A request whose id, if it has one, is the one of its address."""
+    """Returns the request. Raises ProblemError if its `id` differs from the id in the URL."""
     if request.id is not None and own(request.id) != schedule_id:
-        raise refuse("/id", f"the address says {schedule_id!r:.130}: leave this out")
+        raise refuse(
+            "/id",
+            f"the URL has the id {schedule_id!r:.130}: leave this field out, or use the same id",
+        )
     return request
 
 
 def as_first_stored(request: wire.ScheduleRequest, view: ScheduleView) -> wire.ScheduleRequest:
-    """A repeated request with the job options that it leaves out taken from the stored schedule,
-    which got them from a declaration that has changed since."""
+    """Fills a retried request's omitted options from the stored schedule, because the declaration
+    that supplied them has changed since."""
     stored = _decode_request.decode_json(encode_json(definition_of(view)))
     first: wire.ScheduleRequest = _with_omitted(request, stored)
     return first
@@ -414,11 +425,11 @@ def _with_omitted(request: Any, stored: Any) -> Any:
 
 
 def changed_request(services: Services, view: ScheduleView, fields: dict[str, Raw]) -> Wanted:
-    """The stored definition with some fields changed. Null takes a field back to its default, which
-    is the option that the task declares, if there is one."""
+    """Applies a PATCH to the stored definition. Null resets a field to its default, which is the
+    task's declared option if there is one."""
     unknown = next((name for name in fields if name not in KNOWN), None)
     if unknown is not None:
-        fields = {unknown: fields[unknown]}  # refused anyway; there may be many
+        fields = {unknown: fields[unknown]}  # One unknown field is enough for the error.
     stored = _decode_fields(encode_json(definition_of(view)))
     if view.payload in (b"", ABSENT):
         del stored["payload"]
@@ -426,7 +437,7 @@ def changed_request(services: Services, view: ScheduleView, fields: dict[str, Ra
         for name in (*SOURCES, "anchor"):
             stored.pop(name, None)  # the new source replaces the old one, whatever its kind
     if "calendars" in fields and "on_holiday" not in fields:
-        stored.pop("on_holiday", None)  # what it is by default depends on whether there are any
+        stored.pop("on_holiday", None)  # Its default depends on whether there are calendars.
     if "command" in fields:
         stored.pop("name", None)
         stored.pop("payload", None)
@@ -444,7 +455,7 @@ def changed_request(services: Services, view: ScheduleView, fields: dict[str, Ra
 
 
 def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:
-    """Intervals that counted from the old start count from the new one."""
+    """Makes intervals that were anchored at the old `start_at` count from the new one."""
     for each in (request, *(request.any_of or ())):
         if each.anchor is not None and instant_ms(each.anchor, "/anchor") == old_start_ms:
             each.anchor = None
@@ -454,6 +465,6 @@ def _merged(stored: Raw, change: Raw) -> Raw:
     try:
         fields = _decode_fields(change)
     except msgspec.DecodeError:
-        return change  # no object: the type of the field will say so
+        return change  # It is not an object. Validation reports that later.
     both = {**_decode_fields(stored), **fields}
     return Raw(encode_json({k: v for k, v in both.items() if bytes(v) != b"null"}))

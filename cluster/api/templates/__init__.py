@@ -1,1 +1,6 @@
-"""/v1/templates: jobs, schedules and workflows that are defined once."""
+"""/v1/templates: versioned, parameterized definitions of jobs, schedules and workflows.
+
+A template has numbered versions, of which at most one is active. `content` validates a version and
+fills in its parameters. Each resulting job gets a tag that names its version. `following` and
+`remaking` use that tag to migrate waiting jobs and schedules to another version.
+"""

@@ -1,4 +1,4 @@
-"""Which version of a template is used, what follows it, and who may use it besides its tenant."""
+"""Routes that activate a version of a template and share a template with other tenants."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ routes = Routes("templates", NAMES)
 
 
 @routes.add(
-    "POST", f"{ONE}/activate", "Use another version from now on", need=OPERATE_TENANT,
+    "POST", f"{ONE}/activate", "Activate another version of a template", need=OPERATE_TENANT,
     problems=("version_mismatch", "quota_exceeded"), patience_s=60.0,
 )  # fmt: skip
 async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
-    """One that would be refused by now is not activated. Who may use the template of another tenant
-    has his own jobs follow its active version."""
+    """The version is validated again first, and is not activated if it has become invalid. A tenant
+    that uses a shared template can only migrate its own jobs to the active version."""
     said, services, name = call.body, call.services, call.path("name")
     row = find(services, name)
     version = version_of(row, said.version)
     follows = said.pending or said.replay_failed
     if follows and wire.kind_of(content_in(services, row, version)) == "workflow":
-        told = "a workflow goes on with the version that it began with: leave this out"
+        detail = "a workflow keeps the version that it started with: leave this field out"
         raise ProblemError(
-            "validation", told, pointer="/pending" if said.pending else "/replay_failed"
+            "validation", detail, pointer="/pending" if said.pending else "/replay_failed"
         )
     if is_mine(row):
         await _use(services, row, version, said)
@@ -74,17 +74,17 @@ async def _use(
     expected, number = said.if_version or 0, version.number
     before = {0, number, *(each.number for each in row.activations[-2:-1])}
     if number == row.active and (said.pending or said.replay_failed) and expected in before:
-        return  # whoever repeats the request, as the leader has died half way, means the rest
+        return  # This is a retry after a failover. Only the migration remains.
     await check(services, content_in(services, row, version))
     await change(
         services, ActivateTemplate(row.name, number, WHO.get().label, said.reason, expected)
     )
 
 
-@routes.add("PUT", f"{ONE}/sharing", "Say which tenants may use it", need=OPERATE_TENANT)
+@routes.add("PUT", f"{ONE}/sharing", "Set the tenants that may use a template", need=OPERATE_TENANT)
 async def share_template(call: Call[wire.ShareRequest, Query]) -> wire.TemplateView:
-    """They find it in their list under its whole name, with the tenant's before it, and submit its
-    active version into their own queues, with their own secrets."""
+    """Those tenants see the template under its full name, which begins with its owner's tenant.
+    They submit its active version to their own queues, with their own secrets."""
     row = find_own(call.services, call.path("name"))
     for place, tenant in enumerate(call.body.tenants):
         if tenant != ALL:

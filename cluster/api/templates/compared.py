@@ -1,4 +1,4 @@
-"""What is different between versions, and between those that are stored and what somebody has."""
+"""Routes that diff template versions, and compare stored templates with a client's copies."""
 
 from __future__ import annotations
 
@@ -28,19 +28,21 @@ from quorate.wire.template_content import digest_of, whole
 
 routes = Routes("templates", NAMES)
 ABSENT = object()
-# Every change repeats its place, so a value below a longer place is reported as one change.
+# Every change repeats its path, so a value below a longer path is reported as one change.
 PLACE_CHARACTERS_MAX = 200
 
 
 class TemplateDiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """Numbers or tags. `after`: left out, the active version; `before`: the one before that."""
+    """`before` and `after` are version numbers or tags. They default to the previously active
+    version and the active version."""
 
     before: Annotated[str, Meta(max_length=128)] = ""
     after: Annotated[str, Meta(max_length=128)] = ""
 
 
 def _changes(before: Any, after: Any, at: str = "") -> Iterator[FieldChange]:
-    """By the places that differ. Steps of workflows are known by their ids, not by their turn."""
+    """Yields one change per differing JSON path. Workflow steps are matched by id, not by
+    position."""
     if isinstance(before, dict) and isinstance(after, dict) and len(at) <= PLACE_CHARACTERS_MAX:
         for name in sorted({*before, *after}):
             place = f"{at}/{escape(name)}"
@@ -56,7 +58,7 @@ def _or_none(value: Any) -> Any:
 
 
 def _by_id(value: Any) -> dict[str, Any]:
-    """Of a list whose items all have ids of their own; nothing for another one."""
+    """Indexes a list by its items' ids. Returns {} unless every item has a distinct id."""
     if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
         return {}
     found = {each["id"]: each for each in value if isinstance(each.get("id"), str)}
@@ -64,7 +66,7 @@ def _by_id(value: Any) -> dict[str, Any]:
 
 
 def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
-    """For keys that may see no payloads, only where these differ."""
+    """Diffs two versions. A key that may not see payloads gets their paths without the values."""
     old = {} if before is None else msgspec.json.decode(before)
     found = [*_changes(whole(old), whole(msgspec.json.decode(after)))]
     if WHO.get().sees_payloads:
@@ -73,8 +75,8 @@ def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
 
 
 def _hidden_change(change: FieldChange) -> FieldChange:
-    """The change without values that end up in payloads. The middleware hides the fields inside
-    `before` and `after` that it knows by name; it does not read the place."""
+    """Removes values that end up in payloads from a change. The redaction middleware only hides
+    fields by name inside `before` and `after`, and does not read the path."""
     steps = change.field.split("/")[1:]
     if steps[0] != "parameters":
         is_hidden = not (HIDDEN_FIELDS | GIVEN_FIELDS).isdisjoint(steps)
@@ -94,13 +96,13 @@ def _hidden_change(change: FieldChange) -> FieldChange:
 
 
 def _before(row: Template) -> int:
-    """The version that was used before the active one."""
+    """Returns the number of the previously active version."""
     numbers = [each.number for each in row.activations if each.number != row.active]
     return next((number for number in reversed(numbers) if row.version(number)), row.active)
 
 
 @routes.add(
-    "GET", f"{ONE}/diff", "Show what is different between two versions", need=READ_TENANT,
+    "GET", f"{ONE}/diff", "Show the differences between two versions of a template", need=READ_TENANT,
 )  # fmt: skip
 async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDiff:
     services, row = call.services, find_own(call.services, call.path("name"))
@@ -116,7 +118,7 @@ async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDif
     body_optional=False,
 )  # fmt: skip
 async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.TemplateDiff:
-    """Checked as if it were stored."""
+    """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
     content = await off_loop(len(call.raw), kept, call.body)
     await check(services, read_content(content))
@@ -132,11 +134,11 @@ async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.Templat
 
 
 @routes.add(
-    "POST", "/v1/templates/compare", "Tell which templates are not stored like this",
+    "POST", "/v1/templates/compare", "Find the templates that differ from the client's copies",
     need=READ_TENANT,
 )  # fmt: skip
 async def compare_templates(call: Call[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
-    """One small request for all that a folder or an application has."""
+    """Compares digests, so one small request covers all templates of a folder or an application."""
     said = call.body
     table = templates(call.services.raft.state)
     differ = [
@@ -159,14 +161,16 @@ def _digest(row: Template | None, source: str | None) -> str:
 
 
 def _is_of(row: Template, source: str | None) -> bool:
-    """What applications bring is none of those that somebody keeps in a folder."""
+    """Whether the template comes from this source. None means a folder, which excludes templates
+    that applications declare."""
     if source is not None:
         return source in row.tags
     return not any(tag.startswith(wire.DECLARED) for tag in row.tags)
 
 
 def _own_rows(services: Services) -> list[Template]:
-    """Who belongs to no tenant sees those of all, but they are not his."""
+    """Returns the caller's own templates. For a caller without a tenant, this excludes the tenants'
+    templates although it can see them."""
     state, who = services.raft.state, WHO.get()
     rows = templates(state).page(who.prefix, "", wire.COMPARED_MAX)
     others = set[str]() if who.tenant else access_views.tenants(state) - {NO_TENANT}

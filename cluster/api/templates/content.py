@@ -1,4 +1,4 @@
-"""What is in a version of a template: how it is compared, checked and filled in."""
+"""Validates the content of a template version, and fills its parameters in to make a request."""
 
 from __future__ import annotations
 
@@ -58,7 +58,8 @@ def read_content(content: bytes) -> TemplateContent:
 
 
 def content_in(services: Services, row: Template, version: TemplateVersion) -> TemplateContent:
-    """Of a template that who asks may use. It is encrypted under the key of whose it is."""
+    """Returns a version's content, decrypted with its owner's key. Check the caller's access
+    first."""
     data_keys = services.data_keys
     if not data_keys.is_on:
         return _read(version.content)
@@ -66,22 +67,22 @@ def content_in(services: Services, row: Template, version: TemplateVersion) -> T
 
 
 def kept(request: TemplateContent) -> bytes:
-    """What is kept of it. Raises ProblemError for more than a node remembers."""
+    """Returns the stored form of a template. Raises ProblemError if it is too large."""
     if is_far_too_large(request):
-        told = f"the template has far more than the {CONTENT_BYTES_MAX} bytes that are allowed"
-        raise ProblemError("payload_too_large", f"{told}: pass large data as parameters")
+        detail = f"the template is far larger than the {CONTENT_BYTES_MAX} bytes that are allowed"
+        raise ProblemError("payload_too_large", f"{detail}: pass large data as parameters")
     content = content_of(request)
     if len(content) > CONTENT_BYTES_MAX:
-        told = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
-        raise ProblemError("payload_too_large", told)
+        detail = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
+        raise ProblemError("payload_too_large", detail)
     return content
 
 
 class _ValueProblem(ProblemError):
     """A refusal that already points to the parameter that causes it."""
 
-    def __init__(self, code: str, name: str, told: str) -> None:
-        super().__init__(code, told, pointer=f"/parameters/{escape(name)}")
+    def __init__(self, code: str, name: str, detail: str) -> None:
+        super().__init__(code, detail, pointer=f"/parameters/{escape(name)}")
 
 
 def _request_bytes_max(settings: Settings) -> int:
@@ -98,30 +99,31 @@ def require_room(placed: list[Place], values: dict[str, Any], settings: Settings
     for name, count in counts.items():
         text = encode_json(values[name])
         if is_too_deep(text):
-            told = f"the value of {name} is nested too deeply: {NESTED_MAX} levels are allowed"
-            raise _ValueProblem("validation", name, told)
+            detail = f"the value of {name} is nested too deeply: {NESTED_MAX} levels are allowed"
+            raise _ValueProblem("validation", name, detail)
         sizes[name] = count * len(text)
     if (total := sum(sizes.values())) > (most := _request_bytes_max(settings)):
         name = max(sizes, key=sizes.__getitem__)
-        told = (
+        detail = (
             f"the template uses {name} {counts[name]} times, so the request would have over "
             f"{total} bytes; {most} are allowed: pass a shorter value, or use it less often"
         )
-        raise _ValueProblem("payload_too_large", name, told)
+        raise _ValueProblem("payload_too_large", name, detail)
 
 
 def filled_request(
     content: TemplateContent, given: dict[str, Any], tag: str, settings: Settings
 ) -> dict[str, Any]:
-    """The request that the template makes of these values, with its own tag. Raises Unfit and
-    ProblemError."""
+    """Fills the template with these values and adds its tag. Raises Unfit and ProblemError."""
     kind = kind_of(content)
     tree, values = getattr(content, kind), values_of(content.parameters, given)
     require_room(places(tree), values, settings)
     made = with_references(filled(tree, values), tree, content.parameters, values)
     if not isinstance(made, dict):
-        told = f"a {kind} must be an object: write its fields, and use parameters for their values"
-        raise ProblemError("validation", told, pointer="")
+        detail = (
+            f"a {kind} must be an object: write its fields, and use parameters for their values"
+        )
+        raise ProblemError("validation", detail, pointer="")
     # A placeholder that is filled with null counts as a field that was left out.
     made = {k: v for k, v in made.items() if v is not None or not isinstance(tree.get(k), dict)}
     if kind != "workflow":
@@ -151,7 +153,7 @@ def _tagged_steps(steps: Any, tag: str) -> Any:
 
 
 def decoded(kind: str, made: Any) -> Any:
-    """As the request of that kind. Raises ProblemError."""
+    """Decodes a filled template as a job, schedule or workflow request. Raises ProblemError."""
     return _DECODERS[kind].decode_json(encode_json(made))
 
 
@@ -161,7 +163,8 @@ async def read_request(services: Services, kind: str, made: Any) -> Any:
 
 
 async def check(services: Services, content: TemplateContent) -> None:
-    """Raises ProblemError for a template whose requests would be refused: tried with examples."""
+    """Validates a template by filling it with sample values. Raises ProblemError if the resulting
+    request would be refused."""
     kind = kind_of(content)
     _require_short_samples(content, services.settings)
     samples = {name: each.sample() for name, each in content.parameters.items()}
@@ -173,9 +176,11 @@ async def check(services: Services, content: TemplateContent) -> None:
         request = await read_request(services, kind, made)
         await try_request(services, kind, request)
     except Unfit as error:
-        told = f"{error} (tried with {_told(samples[error.name])}): give an example that fits"
+        detail = (
+            f"{error} (tried with {_abbreviated(samples[error.name])}): give an example that fits"
+        )
         raise ProblemError(
-            "validation", told, pointer=f"/parameters/{escape(error.name)}/example"
+            "validation", detail, pointer=f"/parameters/{escape(error.name)}/example"
         ) from None
     except ProblemError as problem:
         raise await off_loop(size, _placed, content, kind, samples, problem) from None
@@ -185,12 +190,14 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
     """The sample of a text parameter is as long as its `min_length`. Raises ProblemError."""
     least = sum(each.min_length or 0 for each in content.parameters.values())
     if least > (most := _request_bytes_max(settings)):
-        told = f"the parameters need at least {least} bytes, and a request may have {most}"
-        raise ProblemError("payload_too_large", f"{told}: lower min_length", pointer="/parameters")
+        detail = f"the parameters need at least {least} bytes, and a request may have {most}"
+        raise ProblemError(
+            "payload_too_large", f"{detail}: lower min_length", pointer="/parameters"
+        )
 
 
 async def try_request(services: Services, kind: str, request: Any) -> None:
-    """All that is asked of a request before it is in the log."""
+    """Runs all checks of a submission on the request, without submitting it."""
     if kind == "workflow":
         plans = await Slices(services.clock).run(plans_of(request, services.settings))
         require_judged(services, request, plans)
@@ -208,7 +215,8 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
 def _placed(
     content: TemplateContent, kind: str, samples: dict[str, Any], problem: ProblemError
 ) -> ProblemError:
-    """Where the template is wrong; if a parameter's example stands there, it may be that."""
+    """Points an error at the template's field, or at the parameter whose sample value fills that
+    field."""
     pointer = problem.pointer or ""
     if isinstance(problem, _ValueProblem):
         return problem
@@ -217,14 +225,14 @@ def _placed(
             continue
         at = "".join(f"/{escape(str(step))}" for step in path)
         if at and (pointer == at or pointer.startswith(f"{at}/")):
-            told = (
-                f"{problem.detail} (tried with {_told(samples[name])}): give the parameter bounds, "
+            detail = (
+                f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the parameter bounds, "
                 "choices or an example that fit"
             )
-            return ProblemError(problem.code, told, pointer=f"/parameters/{escape(name)}")
+            return ProblemError(problem.code, detail, pointer=f"/parameters/{escape(name)}")
     return problem.under(f"/{kind}")
 
 
-def _told(value: Any) -> str:
+def _abbreviated(value: Any) -> str:
     text = encode_json(value).decode()
     return text if len(text) <= 60 else f"{text[:60]}..."

@@ -1,7 +1,7 @@
-"""Which templates, and which versions of them, are there for who asks.
+"""Looks up the templates and versions that the caller may use.
 
-Who may use the template of another tenant has its active version and no other: neither its drafts
-nor its past.
+A tenant that uses a shared template sees only its active version, not drafts or earlier
+versions.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ def is_mine(row: Template) -> bool:
 
 
 def owner_of(services: Services, row: Template) -> str:
-    """The tenant whose it is; NO_TENANT for the operators' own."""
+    """Returns the tenant that owns the template, or NO_TENANT for the operators' templates."""
     return services.data_keys.owner_of(row.name)
 
 
 def _is_shared(row: Template) -> bool:
-    """With who asks, who has nothing of his own under this name."""
+    """Whether the template has an active version and is shared with the caller's tenant."""
     return bool(row.active) and not {WHO.get().tenant, ALL}.isdisjoint(row.shared)
 
 
 def find(services: Services, name: str) -> Template:
-    """The own one of this name, or one that its owner shares with who asks. Raises ProblemError."""
+    """Returns the caller's template of this name, or else a shared one. Raises ProblemError."""
     table = templates(services.raft.state)
     row = table.find(own(name))
     if row is None and WHO.get().tenant:
@@ -46,7 +46,7 @@ def find(services: Services, name: str) -> Template:
 
 
 def find_own(services: Services, name: str) -> Template:
-    """One that may be changed. Raises ProblemError."""
+    """Returns a template that the caller may change. Raises ProblemError."""
     row = find(services, name)
     if not is_mine(row):
         raise not_yours(services, row)
@@ -54,8 +54,9 @@ def find_own(services: Services, name: str) -> Template:
 
 
 def require_free(services: Services, name: str) -> None:
-    """Whoever stores a template under the whole name of another tenant's means to change that one.
-    Raises ProblemError. Names without a tenant are free, as operators may share what they like."""
+    """Raises ProblemError if `name` is the full name of a template that another tenant shares,
+    because the caller evidently means to change that template. Names that operators share stay
+    free."""
     row = templates(services.raft.state).find(name)
     if row is None or is_mine(row) or not _is_shared(row):
         return
@@ -66,12 +67,12 @@ def require_free(services: Services, name: str) -> None:
 def not_yours(services: Services, row: Template) -> ProblemError:
     owner = owner_of(services, row)
     whose = "the operators of this cluster" if owner == NO_TENANT else f"tenant {owner}"
-    told = f"{row.name} is shared by {whose}: only they change it, and choose its version"
-    return ProblemError("forbidden", told)
+    detail = f"{row.name} is shared by {whose}: only they can change it or choose its version"
+    return ProblemError("forbidden", detail)
 
 
 def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
-    """The next ones after a name, own and shared."""
+    """Returns up to `limit` own and shared templates whose names sort after `after`."""
     prefix = WHO.get().prefix
     found = table.page(prefix, after, limit)
     for count, name in enumerate(table.shared.irange(after, inclusive=(False, True))):
@@ -87,19 +88,22 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
 
 
 def version_of(row: Template, said: str | int | None) -> TemplateVersion:
-    """The one that is meant, by number or tag. Raises ProblemError."""
+    """Returns the version with this number or tag, by default the active one. Raises
+    ProblemError."""
     number = row.active if said in (None, "") else row.tags.get(str(said), 0)
     if not number and str(said).isdecimal() and str(said).isascii():
         number = int(str(said)[:20])
     if not is_mine(row) and number != row.active:
-        told = f"{row.name} is another tenant's, who chooses its version: leave this out"
-        raise ProblemError("forbidden", told, pointer="/version")
+        detail = (
+            f"{row.name} belongs to another tenant, which chooses its version: leave this field out"
+        )
+        raise ProblemError("forbidden", detail, pointer="/version")
     found = row.version(number)
     if found is None and said in (None, ""):
-        found = row.versions[-1]  # there are drafts only
+        found = row.versions[-1]  # No version is active yet, so use the newest draft.
     if found is None:
         kept = f"{row.versions[0].number} to {row.versions[-1].number}"
         tags = f", and the tags {', '.join(row.tags)}" if row.tags else ""
-        told = f"template {shown(row.name)} has no version {said}: there are {kept}{tags}"
-        raise ProblemError("unknown_template", told, pointer="/version")
+        detail = f"template {shown(row.name)} has no version {said}: there are {kept}{tags}"
+        raise ProblemError("unknown_template", detail, pointer="/version")
     return found

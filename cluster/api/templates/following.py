@@ -1,7 +1,7 @@
-"""What was made from other versions of a template follows the one that was chosen.
+"""Migrates waiting jobs, dead letters and schedules to a chosen version of their template.
 
-In portions, those that start next first: each job is wholly of one version, and whoever repeats the
-request goes on with the others.
+Jobs are migrated in batches, starting with those that run next. Each job changes atomically, and
+repeating the request continues with the remaining jobs.
 """
 
 from __future__ import annotations
@@ -41,20 +41,23 @@ from quorate.wire.parsing.payload import mark_of, marked
 from quorate.wire.placeholders import Unfit
 from quorate.wire.templates import LeftAlone, kind_of
 
-PART_JOBS, HELD_JOBS = 500, 2_000  # in one entry of the log
-JOBS_MAX = 50_000  # that one request changes
-HOLD_MS, JOBS_PER_MS = 5_000, 2  # so long they may take at most, while a leader is busy
+PART_JOBS, HELD_JOBS = 500, 2_000  # The most jobs changed, or held, per log entry.
+JOBS_MAX = 50_000  # The most jobs that one request changes.
+# Jobs are held for at most HOLD_MS plus their number divided by JOBS_PER_MS, which allows for a
+# busy leader.
+HOLD_MS, JOBS_PER_MS = 5_000, 2
 LOOKED_AT_MAX = 1_000_000
 LEFT_TOLD_MAX = 100
 SCHEDULES_AT_ONCE = 500
-LOOKS = 8  # at jobs, between looks at the clock
-GONE_ON = frozenset(  # others were faster, and the job is what they have made of it
+YIELD_EVERY = 8  # The jobs processed between chances to yield to the event loop.
+# These rejections mean that the job changed concurrently. They are not reported.
+OVERTAKEN = frozenset(
     (Rejected.FINISHED, Rejected.UNKNOWN_JOB, Rejected.NOT_READY, Rejected.STALE_VERSION)
 )
 
 
 class Followed:
-    """What a request has changed, and what it had to leave."""
+    """The counts of what a migration changed, and the items that it had to skip."""
 
     def __init__(self) -> None:
         self.pending = self.replayed = self.schedules = self.left_count = self.running = 0
@@ -68,7 +71,7 @@ class Followed:
 
 
 class Chosen(NamedTuple):
-    """A version that others are to follow. `label`: what the template is called by who asks."""
+    """The target version of a migration. `label` is the template's name as the caller knows it."""
 
     row: Template
     version: TemplateVersion
@@ -76,11 +79,11 @@ class Chosen(NamedTuple):
 
 
 def failed_since_ms(row: Template, number: int) -> int:
-    """From when on this version was not the active one, or if it never was, from when on the last
-    other one has been."""
+    """Returns when this version last stopped being active. If it never was active before, returns
+    when the most recent other version was activated."""
     activations = [*row.activations]
     while activations and activations[-1].number == number:
-        activations.pop()  # the one that is asked for
+        activations.pop()  # Ignore the activation that is being requested.
     since_ms = activations[-1].at_ms if activations else 0
     for place, each in enumerate(activations):
         if each.number == number:
@@ -89,7 +92,7 @@ def failed_since_ms(row: Template, number: int) -> int:
 
 
 class Following:
-    """One request."""
+    """Migrates jobs and schedules to the chosen version, for one request."""
 
     def __init__(self, services: Services, chosen: Chosen) -> None:
         self._services, self._chosen = services, chosen
@@ -99,15 +102,15 @@ class Following:
         others = (n for n in range(1, last + 1) if n != number)
         self._tags = {tag_of(chosen.label, n): n for n in others}
         self._content = content_in(services, chosen.row, chosen.version)
-        self._ways: dict[int, Remaking | str] = {}
-        # Thousands of jobs have few definitions.
+        self._converters: dict[int, Remaking | str] = {}
+        # Cache by spec, because thousands of jobs share a few specs.
         self._numbers: dict[JobSpec, int] = {}
         self._specs: dict[tuple[JobSpec, JobSpec], JobSpec] = {}
         self._held, self._held_ms = set[int](), 0
         self.done = Followed()
 
     async def pending(self) -> None:
-        """Jobs that wait, and schedules."""
+        """Migrates the pending jobs and the schedules."""
         if not self._tags:
             return
         wanted = only_own(JobFilter("pending", tags=frozenset(self._tags)))
@@ -122,7 +125,7 @@ class Following:
             await self._schedules()
 
     async def failed(self) -> None:
-        """Dead letters of the time when another version was active."""
+        """Migrates and replays the dead letters that failed while another version was active."""
         since_ms = failed_since_ms(self._chosen.row, self._chosen.version.number)
         wanted, ids = only_own(JobFilter("failed", tags=frozenset(self._tags))), list[int]()
         for part in views.failures(self._services.raft.state, wanted) if self._tags else ():
@@ -141,8 +144,8 @@ class Following:
                     self.done.leave("job", str(job_id), problem.detail)
 
     async def running(self) -> None:
-        """Jobs that go on with another version, also in their retries: nobody would look for them
-        among what has been taken back."""
+        """Counts the running jobs of other versions. They keep their version even when retried,
+        which a user who rolls back needs to know."""
         if not self._tags:
             return
         wanted = only_own(JobFilter("running", tags=frozenset(self._tags)))
@@ -152,7 +155,8 @@ class Following:
         self.done.running = sum(spec is not None and self._is_ours(spec) for spec in specs)
 
     async def _hold(self, ids: list[int]) -> None:
-        """Else the old version would go on starting until the last of thousands has followed."""
+        """Keeps these jobs from starting with the old version while thousands are being
+        migrated."""
         self._held_ms = self._services.clock.now_ms() + HOLD_MS + len(ids) // JOBS_PER_MS
         state = self._services.raft.state
         for start in range(0, len(ids), HELD_JOBS):
@@ -163,7 +167,7 @@ class Following:
             self._held.update(i for i, code in zip(part, result.codes, strict=True) if not code)
 
     async def _release(self) -> None:
-        """Those that cannot follow."""
+        """Releases the held jobs that could not be migrated."""
         left = sorted(self._held)
         for start in range(0, len(left), HELD_JOBS):
             part = left[start : start + HELD_JOBS]
@@ -172,7 +176,7 @@ class Following:
     # -- jobs ------------------------------------------------------------------------------------
 
     async def _remake(self, ids: list[int]) -> int:
-        """How many follow."""
+        """Migrates these jobs in batches, and returns how many were changed."""
         changed = 0
         asked = len(ids) if len(ids) > PART_JOBS else 0
         with one_entry(asked, self._services.raft.feature_level) as tell:
@@ -183,14 +187,14 @@ class Following:
                 command = await self._command(ids[start : start + PART_JOBS])
                 if not command.jobs:
                     continue
-                # If this node leads no more, the request begins again where the next one leads.
+                # After a failover, the request starts again on the new leader.
                 result: PerJob = await propose(self._services, command)
                 tell(result.codes)
                 changed += result.codes.count(0)
                 for job_id, code in zip(command.job_ids, result.codes, strict=True):
                     if not code:
                         self._held.discard(job_id)
-                    elif code not in GONE_ON:
+                    elif code not in OVERTAKEN:
                         told = refusal(Rejected(code)).detail
                         self.done.leave("job", str(job_id), told)
         return changed
@@ -199,7 +203,7 @@ class Following:
         jobs, specs = list[Remade](), dict[JobSpec, int]()
         now_ms = self._services.clock.now_ms()
         for count, job_id in enumerate(ids):
-            if count % LOOKS == 0:
+            if count % YIELD_EVERY == 0:
                 await self._slices.step()
             job = made(self._services.raft.state, job_id)
             if job is None or not self._is_ours(job.spec):
@@ -207,7 +211,7 @@ class Following:
             try:
                 jobs.append(self._remade(job_id, job, specs, now_ms))
             except (Unfit, ProblemError) as error:
-                self.done.leave("job", str(job_id), _told(error))
+                self.done.leave("job", str(job_id), _reason_of(error))
         return RemakeJobs(jobs, [*specs])
 
     def _remade(self, job_id: int, job: Made, specs: dict[JobSpec, int], now_ms: int) -> Remade:
@@ -227,28 +231,29 @@ class Following:
         )  # fmt: skip
 
     def _remaking(self, spec: JobSpec) -> Remaking:
-        """Of the version that has made it. Raises ProblemError if nothing of that can follow."""
+        """Returns the converter for the version that created this spec. Raises ProblemError if that
+        version cannot be migrated."""
         number = self._numbers.get(spec)
         if number is None:
             number = next(self._tags[tag] for tag in spec.tags if tag in self._tags)
             self._numbers[spec] = number
-        way = self._ways.get(number)
-        if way is None:
+        converter = self._converters.get(number)
+        if converter is None:
             version = self._chosen.row.version(number)
             old = tag_of(self._chosen.label, number)
-            way = f"{old} is no longer kept, so its parameters are not known"
+            converter = f"{old} is no longer kept, so its parameters are not known"
             if version is not None:
                 content = content_in(self._services, self._chosen.row, version)
                 remaking = Remaking(Versions(content, self._content, (old, self._tag)))
-                way = remaking.problem or remaking
-            self._ways[number] = way
-        if isinstance(way, str):
-            raise ProblemError("conflict", way)
-        return way
+                converter = remaking.problem or remaking
+            self._converters[number] = converter
+        if isinstance(converter, str):
+            raise ProblemError("conflict", converter)
+        return converter
 
     def _is_ours(self, spec: JobSpec) -> bool:
-        """Operators see the jobs of all tenants, who may have a template of the same name, or use
-        this one for themselves."""
+        """Whether this job belongs to the migration. Operators see the jobs of all tenants, and a
+        tenant may have a template of the same name or use this one for itself."""
         if WHO.get().tenant:
             return True
         said = getattr(self._content, kind_of(self._content)).get("queue") or "default"
@@ -276,21 +281,22 @@ class Following:
             await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
-            self.done.leave("schedule", shown(view.id), _told(error))
+            self.done.leave("schedule", shown(view.id), _reason_of(error))
         except TenantsMixed as error:
             self.done.leave("schedule", shown(view.id), str(error))
 
 
 def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:
-    """The definition for a job that had another. Raises ProblemError."""
+    """Checks a job's new queue, and returns the new spec with the old creator. Raises
+    ProblemError."""
     if (problem := queue_problem(spec.queue)) is not None:
         raise problem
     if tenant_of(spec.queue) != tenant_of(before.queue):
-        raise ProblemError("conflict", "its queue would be one of another tenant")
+        raise ProblemError("conflict", "its new queue would belong to another tenant")
     return made_as(spec, before)
 
 
-def _told(error: Unfit | ProblemError) -> str:
+def _reason_of(error: Unfit | ProblemError) -> str:
     return f"{error.name:.64}: {error}" if isinstance(error, Unfit) else error.detail
 
 
@@ -299,8 +305,8 @@ def _is_same(payload: bytes, before: bytes) -> bool:
 
 
 def _renamed(job: Made, spec: JobSpec) -> str:
-    """A unique key belongs to its task, and for some users to its queue: how it is stored from now
-    on, if that is otherwise."""
+    """Returns the job's new stored unique key, or "" if it is unchanged. The stored key includes
+    the task and, for queue-scoped API keys, the queue."""
     if not job.unique_key:
         return ""
     key = shown_key(job.unique_key)

@@ -1,6 +1,7 @@
-"""What was made from one version of a template, as another version makes it.
+"""Converts a job or schedule from one version of its template to another.
 
-Parameters are not kept with jobs: they are read back from where the old version has put them.
+Jobs do not store their parameter values. The values are read back from the fields where the old
+version's placeholders were.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from quorate.wire.parsing.releases import RELEASE
 from quorate.wire.placeholders import PARAM, VALUE, Unfit, filled, places, read_at, values_of
 from quorate.wire.templates import TemplateContent, kind_of
 
-# When it is due, or too late: a job that waits keeps that.
+# The start time and deadlines, which a waiting job keeps.
 TIMES = frozenset(
     ("run_at", "delay_seconds", "expires_at", "queue_timeout_seconds", "total_timeout_seconds")
 )
-# What it is to others, who know it by that.
+# The fields that link a job to other jobs. A migration cannot change them.
 LINKS = frozenset(
     (
         *("unique_key", "on_conflict", "delay_max_seconds", "unique_ttl_seconds", "depends_on"),
@@ -53,17 +54,17 @@ decode_value = msgspec.json.Decoder().decode
 
 
 class Shape(NamedTuple):
-    """What a job is from now on."""
+    """A job's definition after the migration."""
 
     spec: JobSpec
     payload: bytes
     keys: KeySet | None
-    notes: bytes | None  # None: as they are
+    notes: bytes | None  # None leaves the description and metadata unchanged.
 
 
-class Way:
-    """From what one version has made to what another makes of the same values. Trees and their
-    placeholders are looked through once, however many jobs there are."""
+class Conversion:
+    """Reads parameter values from a request of the old version and fills the new version with them.
+    The placeholders are located once, however many jobs there are."""
 
     def __init__(self, versions: Versions, kind: str, before: Any, after: Any) -> None:
         self._versions, self._kind = versions, kind
@@ -71,7 +72,8 @@ class Way:
         placed = {name: versions.new.parameters[name] for name, _ in self._after}
         self._content = TemplateContent("", placed, **{kind: after})
         payload = after.get("payload")
-        # What is beside the payload mostly has few values, or none.
+        # Parameters outside the payload usually have few distinct values, so they are the cache
+        # key.
         self._beside = sorted({name for name, path in self._after if path[0] != "payload"})
         self._payload = (
             payload if isinstance(payload, dict | list) and PARAM not in payload else None
@@ -80,13 +82,15 @@ class Way:
         self._has_notes = not NOTES.isdisjoint({*before, *after})
         self._known: dict[bytes, Shape] = {}
 
-    def made(self, said: dict[str, Any], settings: Settings) -> Any:
-        """The request. Raises Unfit, and ProblemError."""
-        return filled_request(self._content, self._values(said), self._versions.names[1], settings)
+    def made(self, fields: dict[str, Any], settings: Settings) -> Any:
+        """Returns the new version's request for the old request. Raises Unfit and ProblemError."""
+        return filled_request(
+            self._content, self._values(fields), self._versions.names[1], settings
+        )
 
-    def job(self, said: dict[str, Any], now_ms: int, services: Services) -> Shape:
-        """Raises Unfit, and ProblemError."""
-        given, settings = self._values(said), services.settings
+    def job(self, fields: dict[str, Any], now_ms: int, services: Services) -> Shape:
+        """Returns the job's new definition. Raises Unfit and ProblemError."""
+        given, settings = self._values(fields), services.settings
         if self._payload is not None:
             values = values_of(self._content.parameters, given)
             beside = encode_json([values[name] for name in self._beside])
@@ -95,9 +99,9 @@ class Way:
                     require_room(self._after, values, settings)
                 payload = encode_json(filled(self._payload, values))
                 check_payload(payload, settings)
-                if TEXT not in payload:  # references to secrets are spelled by `made`
+                if TEXT not in payload:  # References to secrets need the full path through `made`.
                     return known._replace(payload=payload)
-        request: JobRequest = with_defaults(services, decoded("job", self.made(said, settings)))
+        request: JobRequest = with_defaults(services, decoded("job", self.made(fields, settings)))
         group = group_alone(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
         shape = Shape(group.spec, group.payloads[0], keys_of(request), notes)
@@ -105,13 +109,17 @@ class Way:
             self._known[beside] = shape
         return shape
 
-    def _values(self, said: dict[str, Any]) -> dict[str, Any]:
-        found, old, names = read_at(self._before, said), *self._versions[::2]
+    def _values(self, fields: dict[str, Any]) -> dict[str, Any]:
+        found, old, names = read_at(self._before, fields), *self._versions[::2]
         values = {}
         for name, path in self._after:
             new = self._content.parameters[name]
             if name not in found and name in old.parameters:
-                raise Unfit(name, f"{names[0]} did not pass it on, so its value is not known")
+                raise Unfit(
+                    name,
+                    f"{names[0]} did not put this parameter into the job, so its value is not "
+                    "known",
+                )
             value = found.get(name, UNSET)
             if path == ("priority",) and new.type == "string" and isinstance(value, int):
                 value = PRIORITY_NAMES.get(value, value)
@@ -122,7 +130,7 @@ class Way:
 
 
 class Versions(NamedTuple):
-    """`names` are the tags of both: `template:report@2`."""
+    """The old and the new version. `names` holds their job tags, such as `template:report@2`."""
 
     old: TemplateContent
     new: TemplateContent
@@ -130,7 +138,8 @@ class Versions(NamedTuple):
 
 
 class Remaking:
-    """From one version to another. `problem`: why nothing that the old one made can follow."""
+    """Converts jobs and schedules between two versions. If no conversion is possible, `problem`
+    says why."""
 
     def __init__(self, versions: Versions) -> None:
         old, new, names = versions
@@ -144,20 +153,20 @@ class Remaking:
             return
         before, after = ({k: v for k, v in t.items() if k in OF_JOBS} for t in trees)
         if differing := sorted(f for f in LINKS if before.get(f) != after.get(f)):
-            told = f"the versions differ in {', '.join(differing)}, which a waiting job keeps"
-            self.problem = f"{told}: {CANNOT}"
+            detail = f"the versions differ in {', '.join(differing)}, which a waiting job keeps"
+            self.problem = f"{detail}: {CANNOT}"
         after = {k: v for k, v in after.items() if k not in LINKS | TIMES}
-        self._job = Way(versions, "job", before, after)
-        self._schedule = Way(versions, kind, *trees) if kind == "schedule" else None
+        self._job = Conversion(versions, "job", before, after)
+        self._schedule = Conversion(versions, kind, *trees) if kind == "schedule" else None
 
     def job(self, made: Made, payload: bytes, now_ms: int, services: Services) -> Shape:
-        """Raises Unfit, and ProblemError."""
-        return self._job.job(_said(made, payload), now_ms, services)
+        """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
+        return self._job.job(_request_fields(made, payload), now_ms, services)
 
-    def schedule(self, said: dict[str, Any], settings: Settings) -> Any:
-        """The request for one with this definition. Raises the same."""
+    def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
+        """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
         assert self._schedule is not None
-        made = self._schedule.made(said, settings)
+        made = self._schedule.made(fields, settings)
         made.pop("id", None)
         return decoded("schedule", made)
 
@@ -166,11 +175,11 @@ def _whole(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _said(made: Made, payload: bytes) -> dict[str, Any]:
-    """What a request would have said of the job, as far as templates can place it."""
+def _request_fields(made: Made, payload: bytes) -> dict[str, Any]:
+    """Rebuilds a job's request, with the fields in which a template can have placeholders."""
     spec, value = made.spec, decode_value(split_origin(payload)[0] or b"null")
     retry = spec.retry
-    said: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "name": spec.name,
         "payload": value,
         "queue": shown(spec.queue),
@@ -187,17 +196,20 @@ def _said(made: Made, payload: bytes) -> dict[str, Any]:
         **dict.fromkeys(("command", "keys", "costs", "resources", "release", *NOTES, *PLACEMENT)),
     }
     if spec.name == "command" and isinstance(value, dict) and "command" in value:
-        said["command"] = value["command"]
+        fields["command"] = value["command"]
     if made.notes:
         notes = read_notes(made.notes)
-        said["description"], said["metadata"] = notes.description or None, notes.metadata or None
+        fields["description"], fields["metadata"] = (
+            notes.description or None,
+            notes.metadata or None,
+        )
     if made.keys:
-        said["keys"] = {shown(key.name): key.value for key in made.keys}
-        said["costs"] = {shown(key.name): key.cost for key in made.keys}
+        fields["keys"] = {shown(key.name): key.value for key in made.keys}
+        fields["costs"] = {shown(key.name): key.cost for key in made.keys}
     if made.wants is not None:
-        said["resources"] = {name: parts / PARTS for name, parts in made.wants.resources} or None
+        fields["resources"] = {name: parts / PARTS for name, parts in made.wants.resources} or None
         for name in PLACEMENT:
             labels = {k: v for k, v in getattr(made.wants, name) if k != RELEASE}
-            said[name] = labels or None
-        said["release"] = release_of(made.wants) or None
-    return said
+            fields[name] = labels or None
+        fields["release"] = release_of(made.wants) or None
+    return fields

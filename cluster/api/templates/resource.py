@@ -1,4 +1,4 @@
-"""/v1/templates: what is kept, which version is used, and what is made of them."""
+"""/v1/templates: stores, lists, tags and deletes templates, and submits work from them."""
 
 from __future__ import annotations
 
@@ -76,13 +76,16 @@ ONE = "/v1/templates/{name}"
 
 
 class VersionQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`version`: a number or a tag; left out, the active one."""
+    """`version` is a version number or a tag. The default is the active version."""
 
     version: Annotated[str, Meta(max_length=128)] = ""
 
 
 class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
-    if_version: Annotated[int, Meta(ge=0, le=COUNT_MAX, description="Only if it is active.")] = 0
+    if_version: Annotated[
+        int,
+        Meta(ge=0, le=COUNT_MAX, description="Delete the template only if this version is active."),
+    ] = 0
 
 
 # -- answers -------------------------------------------------------------------------------------
@@ -91,7 +94,7 @@ class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
 def view_of(services: Services, row: Template, version: TemplateVersion) -> wire.TemplateView:
     content = content_in(services, row, version)
     kind = wire.kind_of(content)
-    parameters = {name: _told(each) for name, each in content.parameters.items()}
+    parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
     is_own = is_mine(row)
     return wire.TemplateView(
         shown(row.name), kind, version.number, row.active, version.digest, content.description,
@@ -101,7 +104,7 @@ def view_of(services: Services, row: Template, version: TemplateVersion) -> wire
     )  # fmt: skip
 
 
-def _told(parameter: Any) -> dict[str, Any]:
+def _parameter_view(parameter: Any) -> dict[str, Any]:
     from msgspec import to_builtins
 
     said: dict[str, Any] = to_builtins(parameter)
@@ -114,7 +117,7 @@ def _tags(row: Template, number: int) -> list[str]:
 
 @routes.add("GET", "/v1/templates", "List the templates by name", need=READ_TENANT)
 async def list_templates(call: Call[None, NamesQuery]) -> Page[wire.TemplateView]:
-    """With those that other tenants share: `shared_by` says who."""
+    """The list includes templates that other tenants share. `shared_by` names their owner."""
     services = call.services
     return Page(
         *await page_by_name(
@@ -134,7 +137,7 @@ async def get_template(call: Call[None, VersionQuery]) -> wire.TemplateView:
 
 
 @routes.add(
-    "GET", f"{ONE}/history", "Show the versions of a template, and when each was used",
+    "GET", f"{ONE}/history", "Show a template's versions and when each was activated",
     need=READ_TENANT,
 )  # fmt: skip
 async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHistory:
@@ -158,7 +161,7 @@ async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHist
 
 
 def _is_stored(row: Template, digest: str, said: wire.TemplateRequest) -> bool:
-    """Whether there is nothing to do. Applications bring their templates at every start."""
+    """Whether storing would change nothing. Applications send their templates at every start."""
     number = next((each.number for each in row.versions if each.digest == digest), 0)
     if said.source is not None:
         return number != 0 and row.tags.get(said.source) == number
@@ -166,14 +169,17 @@ def _is_stored(row: Template, digest: str, said: wire.TemplateRequest) -> bool:
 
 
 def _require_share(table: Templates, size: int) -> None:
-    """Raises ProblemError if a tenant would take the memory that is for the templates of all."""
+    """Raises ProblemError if the tenant would exceed its share of the memory for templates."""
     who = WHO.get()
     if not who.tenant:
         return
     used = sum(row.size for row in table.page(who.prefix, "", ADDRESSES_MAX))
     if used + size > TENANT_BYTES_MAX:
-        told = f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes, with all versions"
-        raise ProblemError("quota_exceeded", f"{told}: delete some that nobody uses")
+        detail = (
+            f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes in total, "
+            "counting all versions"
+        )
+        raise ProblemError("quota_exceeded", f"{detail}: delete unused templates")
 
 
 async def change(services: Services, command: Any) -> None:
@@ -182,11 +188,11 @@ async def change(services: Services, command: Any) -> None:
 
 
 @routes.add(
-    "PUT", ONE, "Store a template, and use it from now on", need=DEFINE_TENANT,
+    "PUT", ONE, "Store a version of a template and, unless it is a draft, activate it", need=DEFINE_TENANT,
     problems=("version_mismatch", "feature_level"), places={"name": PrintableLabel},
 )  # fmt: skip
 async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
-    """What is stored already gets the version that it has."""
+    """Content that is already stored keeps its version number."""
     said, services, name = call.body, call.services, own(call.path("name"))
     table = templates(services.raft.state)
     require_free(services, call.path("name"))
@@ -222,12 +228,12 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
 @routes.add(
     "PUT",
     f"{ONE}/tags/{{tag}}",
-    "Let a tag stand for a version",
+    "Point a tag at a version of a template",
     need=OPERATE_TENANT,
     places={**NAMES, "tag": wire.VersionTag},
 )
 async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
-    """A version with a tag is kept."""
+    """A tagged version is never pruned."""
     row, tag = find_own(call.services, call.path("name")), call.path("tag")
     if fault := wire.tag_fault(tag):
         raise refuse("/tag", fault)
@@ -236,13 +242,15 @@ async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     return view_of(call.services, find_own(call.services, call.path("name")), version)
 
 
-@routes.add("DELETE", f"{ONE}/tags/{{tag}}", "Take a tag away", need=OPERATE_TENANT)
+@routes.add("DELETE", f"{ONE}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT)
 async def untag_template(call: Call[None, Query]) -> None:
     row = find_own(call.services, call.path("name"))
     await change(call.services, TagTemplate(row.name, call.path("tag"), 0))
 
 
-@routes.add("DELETE", ONE, "Delete a template; what was made of it stays", need=OPERATE_TENANT)
+@routes.add(
+    "DELETE", ONE, "Delete a template; its jobs and schedules are kept", need=OPERATE_TENANT
+)
 async def delete_template(call: Call[None, DeleteQuery]) -> None:
     row = find_own(call.services, call.path("name"))
     await change(call.services, DeleteTemplate(row.name, call.query.if_version))
@@ -252,14 +260,14 @@ async def delete_template(call: Call[None, DeleteQuery]) -> None:
 
 
 async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
-    """Kind, version and request. Raises ProblemError that names the parameter, its type and the
-    version."""
+    """Fills in the template and returns its kind, its version and the request. For a bad value,
+    raises ProblemError that names the parameter, its type and the version."""
     said, services = call.body, call.services
     row = find(services, call.path("name"))
     version = version_of(row, said.version)
     if said.version is None and not row.active:
-        told = f"template {call.path('name')} has drafts only: activate one, or name it"
-        raise ProblemError("conflict", told)
+        detail = f"template {call.path('name')} has drafts only: activate one, or give `version`"
+        raise ProblemError("conflict", detail)
     content = content_in(services, row, version)
     kind, label = wire.kind_of(content), f"{call.path('name')}@{version.number}"
     try:
@@ -273,14 +281,14 @@ async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
         why = str(error)
         if why.startswith(NO_CHOICE) and not sees_choices():
             why = f"{NO_CHOICE} its choices, which this key may not see"
-        told = f"{error.name:.64}{about} of template {label}: {why}"
+        detail = f"{error.name:.64}{about} of template {label}: {why}"
         pointer = f"/parameters/{escape(error.name)}"
-        raise ProblemError("validation", told, pointer=pointer) from None
+        raise ProblemError("validation", detail, pointer=pointer) from None
     return kind, version.number, _with_options(kind, made, said)
 
 
 def _with_options(kind: str, made: dict[str, Any], said: wire.FillRequest) -> dict[str, Any]:
-    """What one use has different."""
+    """Applies the options of this one submission: its key and its start time."""
     if said.key is not None:
         made[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = said.key
     given = {
@@ -299,10 +307,10 @@ def _with_options(kind: str, made: dict[str, Any], said: wire.FillRequest) -> di
 
 
 @routes.add(
-    "POST", f"{ONE}/preview", "Show what a template makes of values", need=READ_TENANT,
+    "POST", f"{ONE}/preview", "Preview the request that a template makes from parameter values", need=READ_TENANT,
 )  # fmt: skip
 async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
-    """Checked as if it were submitted."""
+    """The request is validated as it would be when submitted."""
     kind, version, made = await fill(call)
     await try_request(call.services, kind, await read_request(call.services, kind, made))
     return wire.FilledAnswer(kind, version, made)
@@ -311,14 +319,14 @@ async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAn
 @routes.add(
     "POST",
     f"{ONE}/submit",
-    "Make a job, a schedule or a workflow of a template",
+    "Create a job, a schedule or a workflow from a template",
     need=SUBMIT_JOBS,
     answer=JobView,
     status=201,
     also=(
-        Also(201, ScheduleView, "Of a template for schedules"),
-        Also(201, WorkflowView, "Of a template for workflows"),
-        Also(200, JobView, "`key` was taken: the job that has it"),
+        Also(201, ScheduleView, "The schedule, for a schedule template"),
+        Also(201, WorkflowView, "The workflow, for a workflow template"),
+        Also(200, JobView, "The existing job that already has this `key`"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),

@@ -1,4 +1,4 @@
-"""References to secrets in requests that are made from templates.
+"""Decides which `secret://` texts in a filled template are real references to secrets.
 
 The template's author wrote the template, its defaults and its choices, so references in them are
 explicit. Anybody may have written the values of the parameters, so those are quoted.
@@ -24,8 +24,8 @@ INNER_JOBS = ("steps", "workflow", "undo", "on_success", "on_failure")
 def with_references(
     made: Any, tree: Any, parameters: Mapping[str, Parameter], values: dict[str, Any]
 ) -> Any:
-    """`made` is `tree` filled with `values`. Returns it with each payload that mentions a secret
-    as JSON text in the stored spelling."""
+    """Returns `made`, which is `tree` filled with `values`, with each payload that mentions a
+    secret converted to its stored JSON text."""
     if references.TEXT not in encode_json([tree, values]):
         return made
     marker = os.urandom(16).hex()
@@ -45,7 +45,8 @@ def _marked(value: Any, marker: str) -> Any:
 
 
 def _spelled(job: Any, marked: Any, marker: str) -> Any:
-    """`marked` has the shape of `job`, with the marker in the author's references."""
+    """Converts the payloads in `job` to their stored text. `marked` is a copy of `job` in which the
+    author's references carry the marker."""
     if isinstance(job, list):
         return [_spelled(own, other, marker) for own, other in zip(job, marked, strict=True)]
     if not isinstance(job, dict):
@@ -65,7 +66,8 @@ def _spelled(job: Any, marked: Any, marker: str) -> Any:
 
 
 def _expand_shorthand(job: dict[str, Any]) -> None:
-    """The field `command` is decoded, so it would lose its spelling. A payload keeps it."""
+    """Turns the `command` shorthand into a payload. Decoding `command` would lose the escapes that
+    tell references from quoted text."""
     name, tags = job.get("name"), job.get("tags") or []
     if isinstance(name, str) and isinstance(tags, list) and name not in ("command", *tags):
         job["tags"] = [*tags, name]

@@ -1,4 +1,4 @@
-"""Before something is done to many things: the entry by which it can be taken back."""
+"""Creates the undo record for a bulk operation before the operation starts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.api.routing import Call, Header
 from cluster.machine.levels import RELAYS
 from cluster.machine.undo.log import BeginUndo, UndoEntry
 
-# Who may do it may also take it back.
+# Undoing an action needs the same rights as the action.
 NEEDS: dict[str, Need] = {
     "cancel jobs": SUBMIT_QUEUE,
     "retry jobs": SUBMIT_QUEUE,
@@ -28,21 +28,22 @@ NEEDS: dict[str, Need] = {
 }
 
 
-UNDO = Header("X-Quorate-Undo", "For an hour `POST /v1/undo/` with this id takes it back.")
+UNDO = Header("X-Quorate-Undo", "For one hour, `POST /v1/undo/` with this id reverses the request.")
 ASKED = Header(
     UNDO.name,
-    "0: it can be undone; or what an answer before has here.",
+    "Send 0 to make the request undoable, or the id from an earlier response to add to that undo.",
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")],
 )
 
 
 class Opened(NamedTuple):
-    """The id that commands name; 0: it cannot be undone."""
+    """The id of an undo record, which commands refer to. 0 means that the operation cannot be
+    undone."""
 
     id: int
 
     def told(self, codes: Collection[int]) -> str | None:
-        """As the answer has it: only if anything was done."""
+        """Returns the id for the response, or None if the operation changed nothing."""
         return str(self.id) if self.id and 0 in codes else None
 
     @property
@@ -54,8 +55,9 @@ NOT_OPENED = Opened(0)
 
 
 def is_own(entry: UndoEntry) -> bool:
-    """Whether who asks belongs to where this was done. Of a key for some queues it must be its
-    own deed, as others may have been about other queues."""
+    """Whether the caller may see this undo record. A tenant sees only its own records. A
+    queue-scoped key sees only the records that it created, because others may concern other
+    queues."""
     who = WHO.get()
     if who.tenant != entry.tenant and who.tenant:
         return False
@@ -65,8 +67,8 @@ def is_own(entry: UndoEntry) -> bool:
 async def open_undo(
     services: Services, action: str, jobs: int, before: str | None = None
 ) -> Opened:
-    """`before`: the id that an earlier request of the same act was answered. Nothing is opened for
-    nothing."""
+    """Creates an undo record, unless `jobs` is 0. `before` is the id that an earlier request of the
+    same operation got; that record is reused."""
     if not jobs or services.raft.feature_level < RELAYS:
         return NOT_OPENED
     known = services.raft.state.tables.undo_log.entries.get(int(before or 0))
@@ -77,9 +79,12 @@ async def open_undo(
 
 
 async def undo_asked(call: Call[Any, Any], action: str) -> Opened:
-    """What is done to one job can be undone only if that is asked for: it takes another entry of
-    the log."""
+    """Creates an undo record for a single-job operation if the request's header asks for one. This
+    is opt-in, because it costs an extra log entry."""
     asked = call.request.headers.get(UNDO.name)
     if asked is not None and not (asked.isascii() and asked.isdigit() and len(asked) <= 16):
-        raise ProblemError("validation", f"{UNDO.name}: 0, or what an answer before has there")
+        raise ProblemError(
+            "validation",
+            f"{UNDO.name} must be 0, or the value of this header in an earlier response",
+        )
     return await open_undo(call.services, action, int(asked is not None), asked)

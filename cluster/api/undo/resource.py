@@ -1,4 +1,4 @@
-"""/v1/undo: what can be taken back, and taking it back."""
+"""/v1/undo: lists the bulk operations that can be undone, and undoes them."""
 
 from __future__ import annotations
 
@@ -43,24 +43,28 @@ LISTED_MAX = 500
 FORESEEN_MAX = 2_000
 
 LEFT: dict[int, tuple[str, str]] = {
-    Rejected.NOT_READY: ("has_begun", "it has begun since, or is over"),
-    Rejected.STALE_VERSION: ("changed", "somebody has changed it since"),
+    Rejected.NOT_READY: ("has_begun", "the job has started or finished since"),
+    Rejected.STALE_VERSION: ("changed", "the job has been changed since"),
     Rejected.CONFLICT: ("key_taken", "another job has its unique key now"),
-    Rejected.ENDED: ("expired", "the time by which it was to start has passed: clone it"),
+    Rejected.ENDED: ("expired", "its start deadline has passed: clone it"),
     Rejected.IN_USE: ("stopping", "its attempt is still being stopped: undo again in a moment"),
     Rejected.FINISHED: ("cancelled", "it was cancelled since: undo that first"),
     Rejected.JOB_OVER: ("dependency", "a job that it waits for has not completed"),
     Rejected.UNDONE: (
         "gone_on",
-        "what it belongs to has gone on without it: retry its workflow, or clone it",
+        "the work that it belongs to has continued without it: retry its workflow, or clone it",
     ),
     Rejected.TENANT_DELETED: ("tenant_deleted", "its tenant has been deleted since"),
     Rejected.CALLED: (
         "gone_on",
-        "a function had called it: that calls anew if it has come back, else it went on without",
+        "a durable function had called it: the function calls it again if it was "
+        "restored too, and otherwise has continued without it",
     ),
 }
-REPLAYED = "gone_on", "others wait for it since its replay, so it will still run unless cancelled"
+REPLAYED = (
+    "gone_on",
+    "other jobs have waited for it since its replay, so it will still run unless cancelled",
+)
 
 routes = Routes("undo", {"undo_id": UndoId})
 
@@ -77,16 +81,21 @@ def _view(entry: UndoEntry) -> UndoableView:
 
 
 def _find(call: Call[Any, Any]) -> UndoEntry:
-    """Raises ProblemError; another's answers as one that is not there."""
+    """Returns the requested undo record. Raises ProblemError, and treats a record that the caller
+    may not see as unknown."""
     entry = _log(call.services).entries.get(int(call.path("undo_id")))
     if entry is None or not is_own(entry):
         raise refusal(Rejected.UNKNOWN, about=_log(call.services))
     if not WHO.get().may(NEEDS.get(entry.action, SUBMIT_QUEUE)):
-        raise ProblemError("forbidden", f"who may not {entry.action} may not undo it either")
+        raise ProblemError(
+            "forbidden", f"this key may not {entry.action}, so it may not undo that either"
+        )
     return entry
 
 
-@routes.add("GET", "/v1/undo", "List what can be taken back, newest first", need=READ_QUEUE)
+@routes.add(
+    "GET", "/v1/undo", "List the operations that can be undone, newest first", need=READ_QUEUE
+)
 async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
     own = [entry for entry in _log(call.services).entries.values() if entry.jobs and is_own(entry)]
     return Items([_view(entry) for entry in own[: -LISTED_MAX - 1 : -1]])
@@ -95,18 +104,19 @@ async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
 @routes.add(
     "POST",
     "/v1/undo/{undo_id}",
-    "Take back what was done to many",
+    "Undo a bulk operation",
     need=SUBMIT_QUEUE,
     problems=("unknown_undo",),
     patience_s=MANY_PATIENCE_S,
 )
 async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
-    """What nobody has touched since is as before. What followed is cancelled if it has not begun.
-    A request that was interrupted is sent again."""
+    """Restores everything that has not changed since the operation. Follow-up jobs that the
+    operation triggered are cancelled unless they have started. If the request is interrupted, send
+    it again."""
     services, entry, log = call.services, _find(call), _log(call.services)
     pages = log.open_pages(entry.id)
     if call.body.dry_run:
-        return await _foresee(services, entry, pages)
+        return await _dry_run(services, entry, pages)
     with one_entry(entry.jobs, services.raft.feature_level) as tell:
         for some in _together(pages):
             began_ms = services.clock.monotonic_ms()
@@ -116,13 +126,15 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
                 await make_way(services, sum(turns_s), began_ms)
     undone = log.entries[entry.id].undone if entry.id in log.entries else 0
     pages = log.open_pages(entry.id)
-    if any(page.tried < undone for page in pages):  # some wait for others that came back
+    # Some jobs depend on jobs that were just restored.
+    if any(page.tried < undone for page in pages):
         return TakeBackAnswer(undone, more=True)
     return _answer(services, entry.id, undone, pages)
 
 
-async def _foresee(services: Services, entry: UndoEntry, pages: list[UndoPage]) -> TakeBackAnswer:
-    """A closer look costs half of an undo, so it goes no further than the first jobs."""
+async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) -> TakeBackAnswer:
+    """Predicts the result for a dry run. Checking a job costs half as much as undoing it, so only
+    the first FORESEEN_MAX jobs are checked."""
     count, named = sum(page.jobs for page in pages if page.kind != "followed"), dict[int, int]()
     looked_at = 0
     for page in pages if can_foresee(pages) else ():
@@ -139,13 +151,13 @@ async def _foresee(services: Services, entry: UndoEntry, pages: list[UndoPage]) 
 
 
 def _is_there(services: Services, page: UndoPage) -> bool:
-    """Else another request was faster."""
+    """Whether the page is still in the undo log. A concurrent request may have undone it."""
     return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
 
 
 def _together(pages: list[UndoPage]) -> Iterator[list[UndoPage]]:
-    """Parts of one request. Small pages, of jobs that waited for others, share log entries. The
-    first is alone: it says for all of them in the audit trail who does this."""
+    """Groups the pages of one request so that small pages share a log entry. The first page goes
+    alone, because it writes the audit entry for all of them."""
     yield pages[:1]
     some, jobs, total = list[UndoPage](), 0, 0
     for page in pages[1:]:
@@ -163,7 +175,7 @@ def _together(pages: list[UndoPage]) -> Iterator[list[UndoPage]]:
 def _answer(
     services: Services, undo_id: int, undone: int, waiting: list[UndoPage]
 ) -> TakeBackAnswer:
-    """`waiting`: what another try may bring back."""
+    """Builds the response. `waiting` holds the pages that another try may still restore."""
     log, stopping = _log(services), services.raft.state.tables.stopping.by_job
     over = [page for page in log.pages.get(undo_id, {}).values() if page.kind == "left"]
     count, named = sum(page.jobs for page in (*over, *waiting)), dict[int, int]()
@@ -189,7 +201,7 @@ def _items(services: Services, named: dict[int, int]) -> list[ItemResult]:
 
 
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
-    """Returns how long that takes at least under full load."""
+    """Undoes one page. Returns the minimum seconds that this should take under full load."""
     services, is_cancelled = call.services, page.kind == "cancelled"
     if not _is_there(services, page):
         return 0.0
@@ -202,14 +214,14 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))
         except ProblemError as problem:
-            if problem.code != "unknown_undo":  # another request was faster
+            if problem.code != "unknown_undo":  # A concurrent request undid it first.
                 raise
     return turn_s
 
 
 async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list[int]:
-    """The jobs that others waited for and that have completed since: only the history knows, and if
-    this node has not been there for long, only that of another one."""
+    """Returns the dependencies of these jobs that have completed since. Only the history has them,
+    and a node that joined recently must ask its peers."""
     services = call.services
     live, completed, missing = services.raft.state.tables.jobs, list[int](), list[str]()
     for job_id in sorted({i for row in former.waits for i in row.open if i not in live}):
@@ -222,6 +234,6 @@ async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list
         else:
             completed += [job_id] if view.state == lifecycle.COMPLETED else []
     if missing:
-        told = await statuses(call.request, services, call.request.app[SESSION], missing)
-        completed += [int(i) for i, item in told.items() if item.status == "completed"]
+        found = await statuses(call.request, services, call.request.app[SESSION], missing)
+        completed += [int(i) for i, item in found.items() if item.status == "completed"]
     return completed

@@ -23,7 +23,7 @@ _KEY = re.compile(r"job ([0-9]{1,18})")
 
 
 def quote_event_data(services: Services, request: WorkflowRequest) -> None:
-    """Changes the request in place, if it comes from such a job."""
+    """Quotes the event's strings in the request's payloads, if a `begin <flow>` job sent it."""
     found = _KEY.fullmatch(request.key or "")
     job = views.job(services.raft.state, int(found[1])) if found else None
     if job is None or job.spec.name != f"begin {request.name}":

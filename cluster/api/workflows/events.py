@@ -47,7 +47,7 @@ SHORTER_TTL = "Send events with a shorter ttl, or with ttl 0 if nothing waits fo
 @routes.add(
     "POST",
     "/v1/events/{name}",
-    "Send an event to all steps that wait for it, now or soon, and start the jobs of rules",
+    "Send an event to the steps that wait for it, and start the jobs of matching rules",
     need=SUBMIT_JOBS,
     answer=wire.SentEvent,
     places={"name": Label},
@@ -90,7 +90,10 @@ def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
     settings = call.services.settings
     payload = quoted(payload_of(call.body.payload, settings))
     if len(payload) > (most := settings.output_max_bytes):
-        text = f"an event has at most {most} bytes, as a result does: send a reference"
+        text = (
+            f"an event may have at most {most} bytes, like a job's result: store the data "
+            "elsewhere and send a reference"
+        )
         raise ProblemError("payload_too_large", text, pointer="/payload")
     return NULL if payload == ABSENT else payload
 
@@ -126,7 +129,7 @@ async def _propose(services: Services, command: SendEvent | MakeRoomForEvent) ->
 
 
 def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
-    """A refusal for lack of room names the limit."""
+    """Converts a rejection into an error. If a limit was reached, the error names the limit."""
     state = services.raft.state
     if rejected is Rejected.FULL and state.level < ISOLATION:
         return refusal(rejected, about=SendEvent(name, b"", 0))

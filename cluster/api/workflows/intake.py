@@ -1,4 +1,4 @@
-"""A requested graph to what the machine is told: checked, in order, with payloads taken apart."""
+"""Validates a workflow request and converts it into topologically sorted `StepPlan`s."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from quorate.wire.workflows import (
     WorkflowRequest,
 )
 
-# A reference is an object of one field. No text inside of a JSON string looks like one: its quotes
-# are escaped.
+# A reference is a JSON object with one field. Text inside a JSON string cannot match, because its
+# quotes are escaped.
 _REFERENCE = re.compile(
     rb'\{\s*"\$(?:(output|outcome)"\s*:\s*"([A-Za-z0-9_.-]+)"|item"\s*:\s*true)\s*\}'
 )
@@ -54,8 +54,8 @@ _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 def plans_of(
     request: WorkflowRequest, settings: Settings, fill: Fill | None = None
 ) -> Steps[tuple[StepPlan, ...]]:
-    """The steps, each behind those that it waits for. `fill` adds the options that their tasks
-    declare. Others may run where it yields. Raises ProblemError."""
+    """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
+    generator yields wherever other work may run. Raises ProblemError."""
     check_label(request.name, "/name")
     laid = yield from lay_out(request, fill)
     try:
@@ -73,7 +73,8 @@ def plans_of(
 
 
 def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
-    """Its jobs get the trace behind their payloads, whatever these are put together from."""
+    """Appends the trace context to the step's payload template, so that each of its jobs carries
+    it."""
     if not plan.has_job:
         return plan
     return replace(plan, texts=(*plan.texts[:-1], with_origin(plan.texts[-1], traceparent)))
@@ -82,8 +83,12 @@ def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
 def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
     requests, names = [each.step for each in laid], {each.step.id: each.id for each in laid}
     if sum(len(request.after) for request in requests) > EDGES_MAX:
-        detail = f"the steps of a workflow may name {EDGES_MAX} others in `after`, all in all"
-        raise refuse("/steps", f"{detail}: put a step between that waits for many")
+        detail = f"the steps of a workflow may have at most {EDGES_MAX} entries in `after` in total"
+        raise refuse(
+            "/steps",
+            f"{detail}: add an intermediate step that waits for many steps, and depend on "
+            "that step",
+        )
     places: dict[str, int] = {}
     for place, request in enumerate(requests):
         require_fit(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
@@ -97,7 +102,7 @@ def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ..
         yield
     order = yield from _order(requests, edges, places)
     number = {requests[place].id: n for n, place in enumerate(order)}
-    before: list[int] = []  # for each step, bits of those that come before it
+    before: list[int] = []  # For each step, a bit set of its ancestors.
     plans: list[StepPlan] = []
     for place in order:
         yield
@@ -114,7 +119,7 @@ def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ..
 
 
 def _with_urgency(plans: Sequence[StepPlan]) -> Iterator[StepPlan]:
-    """Each step is as urgent as the most urgent of those that wait for it."""
+    """Raises each step's priority to that of its most urgent dependent (priority inheritance)."""
     urgency = [PRIORITY_MAX if plan.wait is not None else plan.spec.priority for plan in plans]
     for place in reversed(range(len(plans))):
         for edge in plans[place].after:
@@ -142,7 +147,10 @@ def _edges(
         if not any(edge.step == each for edge in after):
             after.append(AfterRequest(each))
     if isinstance(request.join, int) and request.join > len(after):
-        raise refuse(f"/steps/{place}/join", f"it waits for {len(after)} steps only")
+        raise refuse(
+            f"/steps/{place}/join",
+            f"`join` is too large: this step waits for {len(after)} steps only",
+        )
     return after
 
 
@@ -154,7 +162,7 @@ def _unknown(step: str, places: dict[str, int]) -> str:
 
 
 def _each(request: StepRequest, place: int) -> str | bytes | None:
-    """A step's id, the text of a list, or None."""
+    """Returns the step's `each`: the id of another step, a list as JSON, or None."""
     if request.each is UNSET:
         return None
     try:
@@ -167,7 +175,7 @@ def _each(request: StepRequest, place: int) -> str | bytes | None:
 def _order(
     requests: Sequence[StepRequest], edges: list[list[AfterRequest]], places: dict[str, int]
 ) -> Steps[list[int]]:
-    """As they came, but none before one that it waits for."""
+    """Sorts the steps topologically, keeping the request's order where possible. Refuses cycles."""
     graph = {place: {places[edge.step] for edge in after} for place, after in enumerate(edges)}
     yield
     try:
@@ -211,7 +219,7 @@ def _plan(
     payload = definition_payload(request, settings)
     if request.payload is UNSET and request.command is None:
         payload = _default_payload(after, each is not None, names)
-    texts, inputs = _taken_apart(payload, number, before, each is not None)
+    texts, inputs = _split_payload(payload, number, before, each is not None)
     return StepPlan(
         request.id,
         spec,
@@ -234,9 +242,10 @@ def _plan(
 def _joined(
     request: StepRequest, after: list[AfterRequest], number: dict[str, int]
 ) -> tuple[tuple[Edge, ...], int]:
-    """What it waits for, and how much of that is enough."""
+    """Returns the step's incoming edges, and how many must be satisfied (0 means all)."""
     join = request.join if isinstance(request.join, int) else int(request.join == "any")
-    if join and len(after) > len(request.after):  # `join` does not count the list of `each`
+    # `join` does not count the implicit edge of `each`.
+    if join and len(after) > len(request.after):
         join = min(join + 1, len(after))
     edges = tuple(Edge(number[e.step], e.on, e.at_least or 0, _condition(e.when)) for e in after)
     return edges, join if after else 0
@@ -247,7 +256,7 @@ def _condition(when: WhenRequest | None) -> Condition | None:
 
 
 def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, int]) -> StepPlan:
-    """A step without a job."""
+    """Builds the plan of a `wait_for` step, which runs no job."""
     wait = request.wait_for
     assert wait is not None
     event = "" if wait.event is None else own(check_label(wait.event, "/wait_for/event"))
@@ -262,7 +271,8 @@ def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, 
 
 
 def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[str, str]) -> bytes:
-    """The item; or what the one step before returned, or how it ended; or both of several."""
+    """Returns the payload of a step that gives none: its item if it has `each`, or else the output
+    or outcome of its predecessor. Several predecessors give an object keyed by step id."""
     if has_item:
         return b'{"$item":true}'
     told = [
@@ -279,10 +289,11 @@ def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[s
     )
 
 
-def _taken_apart(
+def _split_payload(
     payload: bytes, number: dict[str, int], before: int, has_item: bool
 ) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
-    """The texts between references, and what these stand for."""
+    """Splits a payload at its references. Returns the literal parts and what each reference
+    means."""
     texts, inputs, at = [], [], 0
     for found in _REFERENCE.finditer(payload):
         kind, name = found.groups()
@@ -295,7 +306,10 @@ def _taken_apart(
             if step is None:
                 raise refuse("/payload", _unknown(name.decode(), number))
             if not before >> step & 1:
-                detail = f"step {name.decode()!r} need not be over by then: add it to `after`"
+                detail = (
+                    f"step {name.decode()!r} may not have finished when this step starts: add "
+                    "it to `after`"
+                )
                 raise refuse("/payload", detail)
             inputs.append(step if kind == b"output" else outcome_of(step))
         texts.append(payload[at : found.start()])
@@ -303,14 +317,15 @@ def _taken_apart(
     texts.append(payload[at:])
     if any(_LEFT_OVER.search(text) for text in texts):
         detail = (
-            'write {"$output": "step"}, {"$outcome": "step"} or {"$item": true}, nothing beside'
+            'write a reference as {"$output": "step"}, {"$outcome": "step"} or {"$item": '
+            "true}, with no other fields in that object"
         )
         raise refuse("/payload", detail)
     return tuple(texts), tuple(inputs)
 
 
 def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
-    """Each step knows which numbers of completed items others wait for."""
+    """Records in each step the `at_least` counts of completed items that other steps wait for."""
     told: dict[int, set[int]] = {}
     for plan in plans:
         for edge in plan.after:

@@ -1,8 +1,8 @@
-"""Workflows inside of workflows, laid out as one graph.
+"""Flattens nested workflows into one graph.
 
-The steps of a workflow `load` are known as `load.a` and `load.b`. Those that wait for nobody there
-wait for what `load` waits for, and `load` itself is a step behind all of them that runs nothing: it
-ends as they did. So cancellations, retries and undos need to know nothing of it.
+The steps of a sub-workflow `load` get ids such as `load.a` and `load.b`. Its root steps inherit the
+dependencies of `load`. `load` itself becomes a step that runs no job, waits for all of them, and
+takes its outcome from them. Cancellation, retry and undo therefore need not know about nesting.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from quorate.wire.workflows import AfterRequest, StepRequest, UndoRequest, Workf
 
 _NAMED = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
 Job = TypeVar("Job", StepRequest, UndoRequest)
-Fill = Callable[[Any], Any]  # adds the options that its task declares to a step or an undo
+Fill = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
 
 
 class Laid(NamedTuple):
-    """A step in the one graph, its id in its own workflow, and where it stands in the request.
-    `is_whole`: it stands for a workflow."""
+    """A step of the flattened graph, with its id in its own workflow and its JSON pointer in the
+    request. `is_whole` marks the step that stands for a sub-workflow."""
 
     step: StepRequest
     id: str
@@ -37,13 +37,15 @@ class Laid(NamedTuple):
 
 
 def lay_out(request: WorkflowRequest, fill: Fill | None = None) -> Steps[list[Laid]]:
-    """All steps with what they inherit. Others may run where it yields, as hundreds of workflows
-    inside of each other take a second. Raises ProblemError."""
+    """Returns all steps flattened, with their inherited options. This generator yields wherever
+    other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
     laid: list[Laid] = []
     for each in _steps(request.steps, "/steps", "", {}, request, fill):
         laid.append(each)
         if len(laid) > STEPS_MAX:
-            raise refuse("/steps", f"with those inside of others these are over {STEPS_MAX} steps")
+            raise refuse(
+                "/steps", f"the workflow has over {STEPS_MAX} steps, including nested workflows"
+            )
         yield
     return laid
 
@@ -85,8 +87,8 @@ def _steps(
 
 
 def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Fill | None) -> Job:
-    """With priority and keys of the workflow that it belongs to; its own come first. The workflow's
-    priority and keys win over those that the task declares."""
+    """Adds the workflow's priority and keys to a step or an undo. The job's own values win over the
+    workflow's, and the workflow's win over the task's declared values."""
     own_keys = job.keys or {}
     if job.priority is None and owner.priority is not UNSET:
         job = replace(job, priority=owner.priority)
@@ -113,9 +115,9 @@ def _inside(
     followed = {edge if isinstance(edge, str) else edge.step for s in inner for edge in s.after}
     followed |= {_source(step) for step in inner}
     ends = [step_id for step_id in ids if step_id not in followed]
-    told = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in ends]
-    payload = told[0] if len(told) == 1 else b"{%b}" % b",".join(
-        b'"%b":%b' % (end.encode(), text) for end, text in zip(ends, told, strict=True)
+    references = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in ends]
+    payload = references[0] if len(references) == 1 else b"{%b}" % b",".join(
+        b'"%b":%b' % (end.encode(), text) for end, text in zip(ends, references, strict=True)
     )  # fmt: skip
     step = StepRequest(
         id=whole.id,
@@ -129,7 +131,7 @@ def _inside(
 
 
 def _source(step: StepRequest) -> str:
-    """The step whose output it runs for, item by item."""
+    """Returns the id of the step whose output this step fans out over, or ""."""
     text = b"" if isinstance(step.each, UnsetType) else bytes(step.each)
     return text[1:-1].decode() if text.startswith(b'"') else ""
 

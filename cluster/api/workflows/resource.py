@@ -1,4 +1,4 @@
-"""/v1/workflows"""
+"""/v1/workflows: submits, shows, cancels, retries, pauses and resumes workflows."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from quorate.wire.base import Page
 
 routes = Routes("workflows")
 
-LOOKUPS_MAX = 100  # outputs that are read from the history for one answer
+LOOKUPS_MAX = 100  # The most outputs that one response reads from the history.
 
 
 class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
@@ -66,11 +66,11 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "POST",
     "/v1/workflows",
-    "Submit a graph of jobs",
+    "Submit a workflow (a DAG of jobs)",
     need=SUBMIT_JOBS,
     answer=wire.WorkflowView,
     status=201,
-    also=(Also(200, wire.WorkflowView, "`key` was taken: the workflow that has it"),),
+    also=(Also(200, wire.WorkflowView, "The existing workflow that already has this `key`"),),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch", "feature_level"),
 )
@@ -107,7 +107,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
 
 
 def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
-    """As for jobs."""
+    """Returns how long the workflow's key is kept. The default is `idempotency_ttl_seconds`."""
     ttl_s = request.key_ttl_seconds
     if request.key is None:
         return 0
@@ -121,7 +121,7 @@ def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
 async def _forgotten(
     services: Services, command: SubmitWorkflow, request: wire.WorkflowRequest, workflow_id: int
 ) -> wire.WorkflowView:
-    """Its key is still known, and in the history what it returned."""
+    """Builds the response for a pruned workflow whose key is still known, from the job history."""
     end, results = views.end_of_key(services.raft.state, command.key)
     status: Any = end
     specs = {plan.id: plan.spec for plan in command.steps}
@@ -133,7 +133,7 @@ async def _forgotten(
             step_id, spec.name, shown(spec.queue), "completed", None, [], 0, None,
             str(job_id) if job_id else None, None, None, output, None, [], None,
         ))  # fmt: skip
-    told = "it is over, and of its steps only the result is kept"
+    told = "the workflow has finished, and only the results of its final steps are kept"
     head = (str(workflow_id), request.name, request.key, status, told)
     return wire.WorkflowView(*head, created_at=None, deadline=None, finished_at=None, steps=steps)
 
@@ -141,7 +141,8 @@ async def _forgotten(
 def require_judged(
     services: Services, request: wire.WorkflowRequest, plans: Sequence[StepPlan]
 ) -> None:
-    """Raises ProblemError if not all members would look at conditions and the timeout."""
+    """Raises ProblemError if the workflow needs a higher feature level, or has a condition on an
+    encrypted output."""
     judged = {edge.step for plan in plans for edge in plan.after if edge.when is not None}
     if judged or request.timeout_seconds:
         told = "conditions on outputs, and timeouts of workflows, need"
@@ -150,11 +151,14 @@ def require_judged(
         told = "steps with `on_success` or `on_failure` need"
         require_level(services.raft.feature_level, HOLDS, told)
     if any(plan.wait is not None and plan.wait.takes for plan in plans):
-        require_level(services.raft.feature_level, HOLDS, "events that are used up need")
+        require_level(services.raft.feature_level, HOLDS, "steps that consume events need")
     for step in map(plans.__getitem__, judged):
         if services.data_keys.sealing(step.spec.queue) is not None:
-            detail = f"what step {step.id!r} returns is encrypted, so no condition can look at it"
-            raise ProblemError("validation", f"{detail}: let a step decide, and fail")
+            detail = f"the output of step {step.id!r} is encrypted, so a condition cannot read it"
+            raise ProblemError(
+                "validation",
+                f"{detail}: check the output in a step instead, and let that step fail",
+            )
 
 
 @routes.add("GET", "/v1/workflows", "List workflows, newest first", need=READ_QUEUE)
@@ -176,7 +180,7 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
 @routes.add(
     "GET",
     "/v1/workflows/{workflow_id}",
-    "Show a workflow; with `wait`, once it is over or the time is up",
+    "Show a workflow; with `wait`, long-poll until it has finished",
     need=READ_QUEUE,
     patience_s=330.0,
 )
@@ -193,7 +197,7 @@ async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
 @routes.add(
     "POST",
     "/v1/workflows/{workflow_id}/cancel",
-    "Cancel a workflow: its jobs are stopped, completed steps undone",
+    "Cancel a workflow: stop its jobs and run the undo jobs of its completed steps",
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
@@ -205,7 +209,7 @@ async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
 @routes.add(
     "POST",
     "/v1/workflows/{workflow_id}/retry",
-    "Run again what did not complete, and what depends on it",
+    "Retry the steps that did not complete, and the steps that depend on them",
     need=SUBMIT_QUEUE,
     once=True,
     problems=("conflict",),
@@ -218,7 +222,7 @@ async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.W
 @routes.add(
     "POST",
     "/v1/workflows/{workflow_id}/pause",
-    "Submit no further jobs of a workflow; what has been submitted goes on",
+    "Pause a workflow; jobs that it has already submitted continue",
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
@@ -230,7 +234,7 @@ async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
 @routes.add(
     "POST",
     "/v1/workflows/{workflow_id}/resume",
-    "Let a paused workflow go on",
+    "Resume a paused workflow",
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
@@ -240,10 +244,10 @@ async def resume_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
 
 
 REFUSALS = {
-    Rejected.CONFLICT: "another workflow has its key by now",
-    Rejected.FINISHED: "it is over, or being undone",
-    Rejected.NOT_READY: "it is not over yet: wait for it, or cancel it first",
-    Rejected.NOT_DEAD: "every step has completed: with failed_only false all of them run again",
+    Rejected.CONFLICT: "another workflow now has this workflow's key",
+    Rejected.FINISHED: "the workflow has finished, or is being undone",
+    Rejected.NOT_READY: "the workflow has not finished yet: wait for it, or cancel it first",
+    Rejected.NOT_DEAD: "every step has completed: set failed_only to false to run all of them again",
 }
 
 
@@ -263,7 +267,10 @@ async def _change(
 
 
 def _unknown(text: str) -> ProblemError:
-    return ProblemError("unknown_workflow", f"no workflow that is kept has the id {text:.40}")
+    return ProblemError(
+        "unknown_workflow",
+        f"no workflow has the id {text:.40}: it never existed, or is no longer kept",
+    )
 
 
 def find_workflow(services: Services, text: str) -> WorkflowView:
@@ -278,7 +285,7 @@ def _seen(view: WorkflowView | None, text: str) -> WorkflowView:
 
 
 def _is_seen(view: WorkflowView) -> bool:
-    """Whether all its steps are in queues of who asks."""
+    """Whether the caller may use the queues of all the workflow's steps."""
     who = WHO.get()
     return not who.queues or all(who.sees(step.queue) for step in view.steps)
 
@@ -301,12 +308,12 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
 
 async def _answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
-    looked, slices = 0, Slices(services.clock)
+    lookups, slices = 0, Slices(services.clock)
     for step in view.steps:
         await slices.step()
         output = step.output
-        if output is None and step.job_id and step.status == "completed" and looked < LOOKUPS_MAX:
-            looked += 1
+        if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
+            lookups += 1
             output = await _output(services, step.job_id)
         reason = shown_cause(step.reason) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
@@ -314,7 +321,7 @@ async def _answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
 
 
 def _pending_reason(services: Services, step: StepView) -> str | None:
-    """What the job of a step waits for, if it does not run."""
+    """Returns the reason why a step's job is not running yet, if any."""
     job = job_views.job(services.raft.state, step.job_id) if step.status == "running" else None
     return reason_of(job) if job is not None else None
 
@@ -323,7 +330,7 @@ async def _output(services: Services, job_id: int) -> bytes | None:
     try:
         return (await find_job(services, job_id)).output
     except ProblemError:
-        return None  # the history has forgotten it, or does not have it yet
+        return None  # The job was pruned from the history, or is not in it yet.
 
 
 def _after(edge: EdgeView) -> wire.EdgeView:
