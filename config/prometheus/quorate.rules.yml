@@ -1,4 +1,4 @@
-# Alerts of a Quorate cluster, for `rule_files` of Prometheus. They expect that every node is scraped
+# Alerting rules for a Quorate cluster. Add this file to `rule_files`. Every node must be scraped
 # by a job with the name "quorate".
 groups:
   - name: quorate
@@ -8,8 +8,8 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No node leads, so nothing is accepted and nothing starts
-          description: A majority of the nodes has to run and to reach each other.
+          summary: The cluster has no leader, so it cannot accept or start jobs
+          description: Check that a majority of the nodes are running and can reach each other.
 
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
@@ -17,7 +17,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: The cluster works as long as a majority does. Start the node again.
+          description: The cluster keeps working while a majority of the nodes are up. Restart this node.
 
       - alert: QuorateNodeCatchingUp
         expr: quorate_raft_commit_index - quorate_raft_applied_index > 1000
@@ -25,14 +25,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
-          description: It cannot take over. Look at its disk, its CPU and its way to the leader.
+          description: The node cannot take over as leader. Check its disk, its CPU and its network connection to the leader.
 
       - alert: QuorateDeadLettersGrow
         expr: max by (job) (delta(dead_letters_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Jobs have failed for good and wait for a person
-          description: "`quorate dlq list` shows why, `quorate dlq replay` runs them again."
+          summary: Jobs have failed permanently and are in the dead-letter queue
+          description: "Run `quorate dlq list` to see the errors, and `quorate dlq replay` to run the jobs again."
 
       - alert: QuorateJobsWait
         expr: max by (job, queue) (quorate_oldest_ready_seconds) > 600
@@ -40,10 +40,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A job of queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}"
-          description: Its workers are too few, or none offers the task, or the queue is paused.
+          description: The queue has too few workers, no worker offers the task, or the queue is paused.
 
       - alert: QuorateScheduleWithoutSuccess
-        # One that never succeeded counts from its creation.
+        # A schedule that has never succeeded is measured from its creation.
         expr: >-
           time() - max by (job, schedule) (quorate_schedule_last_success_timestamp_seconds != 0
           or quorate_schedule_created_timestamp_seconds) > 90000
@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No run of schedule {{ $labels.schedule }} has succeeded for 25 hours"
-          description: For schedules that run less than daily, leave them out here or allow more.
+          description: If the schedule runs less often than daily, exclude it from this rule or raise the threshold.
 
       - alert: QuorateDiskNearlyFull
         expr: quorate_disk_free_bytes < 2 * 1024 * 1024 * 1024
@@ -59,14 +59,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its data"
-          description: With a full disk a node takes no jobs. Free space, or give it a larger disk.
+          description: A node with a full disk cannot accept jobs. Free some space, or enlarge the disk.
 
       - alert: QuorateDiskFull
         expr: quorate_raft_disk_full == 1
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: The node goes on by itself once there is space.
+          description: Free some space. The node then recovers automatically.
 
       - alert: QuorateStepResultsNearlyFull
         expr: max by (job) (quorate_step_results_fill_ratio) > 0.8
@@ -82,47 +82,47 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: New durable functions wait, because there is no room for their step results
-          description: Other jobs go on. Cancel functions, or purge dead letters.
+          description: Other jobs are not affected. Cancel functions, or purge dead letters.
 
       - alert: QuorateWorkersLost
         expr: max by (job) (increase(workers_lost_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Workers have gone without saying goodbye
-          description: Their jobs run again. Look whether they crash or are killed for their memory.
+          summary: Workers were lost without a clean shutdown
+          description: Their jobs run again. Check whether the workers crash or run out of memory.
 
       - alert: QuorateBackupFailing
         expr: backup_failing_seconds > 600
         labels: {severity: warning}
         annotations:
           summary: "Backups of {{ $labels.instance }} have failed for {{ $value | humanizeDuration }}"
-          description: "`quorate cluster status` says why, and what helps."
+          description: "Run `quorate cluster status` to see the cause and how to fix it."
 
       - alert: QuorateClockWrong
         expr: clock_refused == 1 or clock_replicated_ahead_seconds > 60 or abs(clock_skew_seconds) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} sees a wrong clock"
-          description: "`quorate cluster clock` shows whose."
+          summary: "{{ $labels.instance }} has detected a wrong clock"
+          description: "Run `quorate cluster clock` to see which node's clock is wrong."
 
       - alert: QuorateNodesDiffer
         expr: quorate_members_differing > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has another state than {{ $value }} of the other nodes"
-          description: "`quorate cluster status` names them. One of them has to be rebuilt."
+          summary: "{{ $labels.instance }} has diverged from {{ $value }} of the other nodes"
+          description: "The replicated states differ. Run `quorate cluster status` to see which nodes are affected, and rebuild the node that diverged."
 
       - alert: QuorateHistoryDamaged
         expr: quorate_history_chunks_damaged > 0 or quorate_history_reads_damaged > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has found damage in its finished jobs"
-          description: It gets them from the other nodes. Look at its disk.
+          summary: "{{ $labels.instance }} has found corrupt data in its job history"
+          description: The node fetches the affected jobs from the other nodes. Check its disk.
 
       - alert: QuorateCertificateExpires
         expr: quorate_raft_tls_days_left < 14
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value }} days"
-          description: Replace its files; the node reads them without a restart.
+          description: Replace the certificate files. The node reloads them without a restart.

@@ -16,8 +16,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: quorate}
             exp_annotations:
-              summary: No node leads, so nothing is accepted and nothing starts
-              description: A majority of the nodes has to run and to reach each other.
+              summary: The cluster has no leader, so it cannot accept or start jobs
+              description: Check that a majority of the nodes are running and can reach each other.
       - {alertname: QuorateNodeDown, eval_time: 2m}
       - alertname: QuorateNodeDown
         eval_time: 3m
@@ -25,7 +25,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: b}
             exp_annotations:
               summary: b does not answer
-              description: The cluster works as long as a majority does. Start the node again.
+              description: The cluster keeps working while a majority of the nodes are up. Restart this node.
 
   - interval: 1m
     input_series:
@@ -48,23 +48,23 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: b}
             exp_annotations:
               summary: b is 5000 log entries behind
-              description: It cannot take over. Look at its disk, its CPU and its way to the leader.
+              description: The node cannot take over as leader. Check its disk, its CPU and its network connection to the leader.
       - {alertname: QuorateDeadLettersGrow, eval_time: 19m}
       - alertname: QuorateDeadLettersGrow
         eval_time: 25m
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate}
             exp_annotations:
-              summary: Jobs have failed for good and wait for a person
-              description: "`quorate dlq list` shows why, `quorate dlq replay` runs them again."
+              summary: Jobs have failed permanently and are in the dead-letter queue
+              description: "Run `quorate dlq list` to see the errors, and `quorate dlq replay` to run the jobs again."
       - {alertname: QuorateWorkersLost, eval_time: 19m}
       - alertname: QuorateWorkersLost
         eval_time: 25m
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate}
             exp_annotations:
-              summary: Workers have gone without saying goodbye
-              description: Their jobs run again. Look whether they crash or are killed for their memory.
+              summary: Workers were lost without a clean shutdown
+              description: Their jobs run again. Check whether the workers crash or run out of memory.
       - {alertname: QuorateJobsWait, eval_time: 10m}
       - alertname: QuorateJobsWait
         eval_time: 20m
@@ -72,7 +72,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate, queue: mail}
             exp_annotations:
               summary: A job of queue mail has been due for 20m 0s
-              description: Its workers are too few, or none offers the task, or the queue is paused.
+              description: The queue has too few workers, no worker offers the task, or the queue is paused.
       - {alertname: QuorateDiskNearlyFull, eval_time: 20m}
       - alertname: QuorateDiskNearlyFull
         eval_time: 28m
@@ -80,7 +80,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: a}
             exp_annotations:
               summary: a has 1GiB left for its data
-              description: With a full disk a node takes no jobs. Free space, or give it a larger disk.
+              description: A node with a full disk cannot accept jobs. Free some space, or enlarge the disk.
       - {alertname: QuorateDiskFull, eval_time: 24m}
       - alertname: QuorateDiskFull
         eval_time: 28m
@@ -88,7 +88,7 @@ tests:
           - exp_labels: {severity: critical, job: quorate, instance: a}
             exp_annotations:
               summary: The disk of a is full
-              description: The node goes on by itself once there is space.
+              description: Free some space. The node then recovers automatically.
 
   # Time begins at 0 here: the last success was nearly 25 hours before that.
   - interval: 1m
@@ -110,11 +110,11 @@ tests:
           - exp_labels: {severity: warning, job: quorate, schedule: nightly}
             exp_annotations:
               summary: No run of schedule nightly has succeeded for 25 hours
-              description: For schedules that run less than daily, leave them out here or allow more.
+              description: If the schedule runs less often than daily, exclude it from this rule or raise the threshold.
           - exp_labels: {severity: warning, job: quorate, schedule: old}
             exp_annotations:
               summary: No run of schedule old has succeeded for 25 hours
-              description: For schedules that run less than daily, leave them out here or allow more.
+              description: If the schedule runs less often than daily, exclude it from this rule or raise the threshold.
 
   - interval: 1m
     input_series:
@@ -133,35 +133,35 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: a}
             exp_annotations:
               summary: Backups of a have failed for 11m 0s
-              description: "`quorate cluster status` says why, and what helps."
+              description: "Run `quorate cluster status` to see the cause and how to fix it."
       - {alertname: QuorateClockWrong, eval_time: 9m}
       - alertname: QuorateClockWrong
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate, instance: a}
             exp_annotations:
-              summary: a sees a wrong clock
-              description: "`quorate cluster clock` shows whose."
+              summary: a has detected a wrong clock
+              description: "Run `quorate cluster clock` to see which node's clock is wrong."
           - exp_labels: {severity: warning, job: quorate, instance: b, peer: a}
             exp_annotations:
-              description: "`quorate cluster clock` shows whose."
-              summary: b sees a wrong clock
+              description: "Run `quorate cluster clock` to see which node's clock is wrong."
+              summary: b has detected a wrong clock
       - {alertname: QuorateNodesDiffer, eval_time: 9m}
       - alertname: QuorateNodesDiffer
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: critical, job: quorate, instance: a}
             exp_annotations:
-              summary: a has another state than 2 of the other nodes
-              description: "`quorate cluster status` names them. One of them has to be rebuilt."
+              summary: a has diverged from 2 of the other nodes
+              description: "The replicated states differ. Run `quorate cluster status` to see which nodes are affected, and rebuild the node that diverged."
       - {alertname: QuorateHistoryDamaged, eval_time: 9m}
       - alertname: QuorateHistoryDamaged
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate, instance: a}
             exp_annotations:
-              summary: a has found damage in its finished jobs
-              description: It gets them from the other nodes. Look at its disk.
+              summary: a has found corrupt data in its job history
+              description: The node fetches the affected jobs from the other nodes. Check its disk.
       - {alertname: QuorateCertificateExpires, eval_time: 9m}
       - alertname: QuorateCertificateExpires
         eval_time: 15m
@@ -169,7 +169,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: a}
             exp_annotations:
               summary: The certificate of a expires in 13 days
-              description: Replace its files; the node reads them without a restart.
+              description: Replace the certificate files. The node reloads them without a restart.
 
   - interval: 1m
     input_series:
@@ -190,4 +190,4 @@ tests:
           - exp_labels: {severity: critical, job: quorate}
             exp_annotations:
               summary: New durable functions wait, because there is no room for their step results
-              description: Other jobs go on. Cancel functions, or purge dead letters.
+              description: Other jobs are not affected. Cancel functions, or purge dead letters.

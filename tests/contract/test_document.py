@@ -40,8 +40,8 @@ BEYOND = re.compile(
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
 BEYOND_TEXTS = (
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
-    *("printable characters", "nested too", "this is no JWT"),
-    *("the address says", "the job has no such key", "steps only"),
+    *("printable characters", "nested too", "is not a JWT"),
+    *("the URL has the id", "the job has no such key", "steps only"),
     *("has to look like smtp://", "read a secret as base64", "belongs to a task"),
     "there is no word in this",
 )

@@ -176,7 +176,9 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
     async with local_node(**node, encryption_key_file=file) as url:
         admin, own, lead = await set_up(url, encrypted=False)
         async with admin, Client(url, key=lead) as red:
-            with pytest.raises(QuorateError, match="add the line `red=KEY` to the file that is"):
+            with pytest.raises(
+                QuorateError, match="add the line `red=KEY` to their encryption_key"
+            ):
                 await admin.access.encrypt("red")
             file.write_text(f"{SECOND}\nred={FIRST}\n")
             await admin.access.encrypt("red")  # without a restart
@@ -209,7 +211,7 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
             plain = await app.client.submit("size", f"{PLANTED}-plain")
             await plain.result(60)
             assert (await app.client.jobs.get(old.id)).payload == f"{PLANTED}-old"
-            with pytest.raises(Conflict, match="default is for all names without a tenant"):
+            with pytest.raises(Conflict, match="default stands for everything without a tenant"):
                 await admin.access.delete_tenant("default")
             await admin.access.delete_tenant("red")
             with pytest.raises(NotFound):

@@ -148,9 +148,9 @@ async def test_tenants_have_secrets_of_their_own() -> None:
                 assert [each.name for each in await red.secrets.list()] == ["stripe"]
                 names = [each.name for each in await admin.secrets.list()]
                 assert names == ["red.stripe", "stripe"]
-                with pytest.raises(ValidationError, match="named without a tenant"):
+                with pytest.raises(ValidationError, match="cannot contain a dot"):
                     await red.secrets.set("blue.stripe", "12345678")
-                with pytest.raises(ValidationError, match="8 characters at least"):
+                with pytest.raises(ValidationError, match="at least 8 characters"):
                     await red.secrets.set("short", "1234567")
                 await red.secrets.delete("stripe")
                 assert len(await admin.secrets.list()) == 1

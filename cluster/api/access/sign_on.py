@@ -182,8 +182,8 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
     ]
     if not fitting:
         raise refused(
-            f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: an "
-            "admin can add it with `quorate access sign-on`"
+            f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: "
+            "an admin can add it with `quorate access sign-on`"
         )
     return await _admit(call, fitting[0], call.body.token, None)
 

@@ -116,8 +116,8 @@ class Submissions:
         if self._requests[who.counted_as] >= maximum:
             raise self._late("submissions_per_minute", maximum, who, "this key has reached it")
         if row.bytes_max and (sent := self._bytes[who.tenant]) + size > row.bytes_max:
-            told = f"{sent} bytes were sent this minute, and this request has {size}"
-            raise self._late("bytes_per_minute", row.bytes_max, who, told)
+            detail = f"{sent} bytes were sent this minute, and this request has {size}"
+            raise self._late("bytes_per_minute", row.bytes_max, who, detail)
 
     def book(self, who: Principal, size: int) -> None:
         if who.id:

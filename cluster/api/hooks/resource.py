@@ -109,15 +109,15 @@ async def get_hook(call: Call[None, ReadQuery]) -> HookView:
 
 @routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ONE)
 async def put_hook(call: Call[HookRequest, Query]) -> HookView:
-    said, name, services = call.body, own(call.path("name")), call.services
+    wanted, name, services = call.body, own(call.path("name")), call.services
     table = hooks(services.raft.state)
     require_few("hooks", name, table.by_name, ADDRESSES_MAX)
-    given = [each for each in (said.secret, said.old_secret) if each is not None]
-    definition = definition_of(services, said.job, f"hook:{shown(name)}")
-    options = Options(said.deduplicate_by, said.headers)
+    given = [each for each in (wanted.secret, wanted.old_secret) if each is not None]
+    definition = definition_of(services, wanted.job, f"hook:{shown(name)}")
+    options = Options(wanted.deduplicate_by, wanted.headers)
     job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
     secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
-    row = Hook(name, said.sender, secrets, job, tuple(said.events), WHO.get().tenant)
+    row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), WHO.get().tenant)
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise refuse("/secret", "The secret has too many references. Use one secret://name.")
@@ -159,16 +159,16 @@ async def deliver(call: Call[None, Query]) -> web.Response:
     row = decrypted(services, row)
     secrets = [_resolve_secret(call, each) for each in row.secrets]
     if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
-        received, said, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
+        received, delivery, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
     else:
-        received, said, data = _verified(call, row.sender, secrets)
+        received, delivery, data = _verified(call, row.sender, secrets)
     counts = call.kept(Counters).of(name)
-    if reason := _reason_to_ignore(row, said, data):
-        answer = _ignored(counts, reason, challenge=said.challenge)
+    if reason := _reason_to_ignore(row, delivery, data):
+        answer = _ignored(counts, reason, challenge=delivery.challenge)
     else:
         WHO.set(starter("hook", row.name, row.tenant))
-        answer = await _start(services, row, received, said, counts)
-    return web.Response() if said.empty_reply else respond(literal(encode_json(answer)))
+        answer = await _start(services, row, received, delivery, counts)
+    return web.Response() if delivery.empty_reply else respond(literal(encode_json(answer)))
 
 
 def _verified(
@@ -186,22 +186,22 @@ def _verified(
         raise ProblemError("unauthorized", f"{REFUSED}{error}") from None
 
 
-def _reason_to_ignore(row: Hook, said: Delivery, data: Any) -> str:
+def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
     """Why the hook does not want this delivery, or "" if it does. Raises ProblemError if the event
     name cannot be read, because the hook may want the delivery."""
-    if said.answers_only:
-        return f"The event {said.event!r} only tests the address."
-    if _is_wanted(row, said.event):
+    if delivery.answers_only:
+        return f"The event {delivery.event!r} only tests the address."
+    if _is_wanted(row, delivery.event):
         return ""
-    if not said.event and not isinstance(data, dict):
+    if not delivery.event and not isinstance(data, dict):
         raise ProblemError(
             "validation",
             "The hook only accepts some events, but the body is not a readable JSON object, so the "
             "event name is unknown. Fix the body, or set the hook without `events`.",
         )
-    if not said.event:
+    if not delivery.event:
         return "The delivery names no event, and the hook only accepts some events."
-    return f"The event {said.event!r:.200} is not among the hook's events."
+    return f"The event {delivery.event!r:.200} is not among the hook's events."
 
 
 def _ignored(
@@ -218,13 +218,15 @@ def _inert(reason: str) -> str:
 
 
 async def _start(
-    services: Services, row: Hook, received: Received, said: Delivery, counts: Counts
+    services: Services, row: Hook, received: Received, delivery: Delivery, counts: Counts
 ) -> HookDelivery:
     definition, options = read_stored(row)
     headers = documented_headers(row.sender, received) if options.headers else None
-    request = request_of(definition, said.event, received.data, f"hook:{shown(row.name)}", headers)
-    delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else said.id
-    key = _legacy_key(services, row, said) or _key_of(row, delivery_id)
+    request = request_of(
+        definition, delivery.event, received.data, f"hook:{shown(row.name)}", headers
+    )
+    delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
+    key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
     group = group_alone(request, services.clock.now_ms(), services.settings)
     result = await start(services, [group], key, [said_of(request)])
@@ -257,12 +259,12 @@ def _key_of(row: Hook, delivery_id: str) -> RequestKey:
     return RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
 
 
-def _legacy_key(services: Services, row: Hook, said: Delivery) -> RequestKey | None:
+def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey | None:
     """The key that earlier releases give to the delivery. It applies while one of them may still
     lead, and afterwards until it expires. A repetition does not extend its life."""
-    if not said.legacy_id:
+    if not delivery.legacy_id:
         return None
-    key, raft = _key_of(row, said.legacy_id), services.raft
+    key, raft = _key_of(row, delivery.legacy_id), services.raft
     is_known = raft.state.tables.requests.get(key.key) is not None
     return key if is_known or raft.feature_level < ISOLATION else None
 

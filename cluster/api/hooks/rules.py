@@ -82,28 +82,28 @@ async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
 async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
-    said, name, services = call.body, own(call.path("name")), call.services
+    wanted, name, services = call.body, own(call.path("name")), call.services
     table, who = rules(services.raft.state), WHO.get()
     old = table.find(name)
     if queues := confining_queues(services):
-        said.job = with_defaults(services, said.job, only=("queue",))
+        wanted.job = with_defaults(services, wanted.job, only=("queue",))
     # `definition_of` checks the queues of follow-up jobs.
-    require_queue(own(said.job.queue or "default"))
+    require_queue(own(wanted.job.queue or "default"))
     if not who.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_few("rules", name, table.by_name, ADDRESSES_MAX)
-    definition = definition_of(services, said.job, f"rule:{shown(name)}")
+    definition = definition_of(services, wanted.job, f"rule:{shown(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(who.queues) and not who.tenant
-    options = Options(keys_per_queue=is_confined and said.job.key is not None, queues=queues)
+    options = Options(keys_per_queue=is_confined and wanted.job.key is not None, queues=queues)
     job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
-    when = tuple(Condition(each.pointer, each.op, each.value) for each in said.when)
-    row = Rule(name, own(check_label(said.event, "/event")), job, when, who.tenant)
+    when = tuple(Condition(each.pointer, each.op, each.value) for each in wanted.when)
+    row = Rule(name, own(check_label(wanted.event, "/event")), job, when, who.tenant)
     if old is None or not _is_stored(services, old, row):
         if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
         await propose(services, PutRule(row))
-    if said.past:
+    if wanted.past:
         await _start_past(services, name)
     return _answer(services, named_row(call, table))
 

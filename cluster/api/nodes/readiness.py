@@ -31,9 +31,9 @@ def failing(services: Services) -> str:
 def _leader_known(services: Services) -> str:
     if services.raft.leader_id is not None:
         return ""
-    told = "no leader is known here"
+    message = "no leader is known here"
     # Do not reveal the members' addresses to a caller without a key.
-    return told if WHO.get() == STRANGER else f"{told}, {reached(services.raft)}"
+    return message if WHO.get() == STRANGER else f"{message}, {reached(services.raft)}"
 
 
 def _epoch_open(services: Services) -> str:

@@ -35,23 +35,23 @@ routes = Routes("templates", NAMES)
 async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
     """The version is validated again first, and is not activated if it has become invalid. A tenant
     that uses a shared template can only migrate its own jobs to the active version."""
-    said, services, name = call.body, call.services, call.path("name")
+    options, services, name = call.body, call.services, call.path("name")
     row = find(services, name)
-    version = version_of(row, said.version)
-    follows = said.pending or said.replay_failed
+    version = version_of(row, options.version)
+    follows = options.pending or options.replay_failed
     if follows and wire.kind_of(content_in(services, row, version)) == "workflow":
         detail = "a workflow keeps the version that it started with: leave this field out"
         raise ProblemError(
-            "validation", detail, pointer="/pending" if said.pending else "/replay_failed"
+            "validation", detail, pointer="/pending" if options.pending else "/replay_failed"
         )
     if is_mine(row):
-        await _use(services, row, version, said)
+        await _use(services, row, version, options)
     elif version.number != row.active or not follows:
         raise not_yours(services, row)
     following = Following(services, Chosen(find(services, name), version, name))
-    if said.pending:
+    if options.pending:
         await following.pending()
-    if said.replay_failed:
+    if options.replay_failed:
         await following.failed()
     if follows:
         await following.running()
@@ -69,15 +69,15 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
 
 
 async def _use(
-    services: Services, row: Template, version: TemplateVersion, said: wire.ActivateRequest
+    services: Services, row: Template, version: TemplateVersion, options: wire.ActivateRequest
 ) -> None:
-    expected, number = said.if_version or 0, version.number
+    expected, number = options.if_version or 0, version.number
     before = {0, number, *(each.number for each in row.activations[-2:-1])}
-    if number == row.active and (said.pending or said.replay_failed) and expected in before:
+    if number == row.active and (options.pending or options.replay_failed) and expected in before:
         return  # This is a retry after a failover. Only the migration remains.
     await check(services, content_in(services, row, version))
     await change(
-        services, ActivateTemplate(row.name, number, WHO.get().label, said.reason, expected)
+        services, ActivateTemplate(row.name, number, WHO.get().label, options.reason, expected)
     )
 
 

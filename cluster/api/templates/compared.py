@@ -102,7 +102,7 @@ def _before(row: Template) -> int:
 
 
 @routes.add(
-    "GET", f"{ONE}/diff", "Show the differences between two versions of a template", need=READ_TENANT,
+    "GET", f"{ONE}/diff", "Compare two versions of a template", need=READ_TENANT,
 )  # fmt: skip
 async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDiff:
     services, row = call.services, find_own(call.services, call.path("name"))
@@ -139,17 +139,17 @@ async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.Templat
 )  # fmt: skip
 async def compare_templates(call: Call[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
     """Compares digests, so one small request covers all templates of a folder or an application."""
-    said = call.body
+    wanted = call.body
     table = templates(call.services.raft.state)
     differ = [
         name
-        for name, digest in said.digests.items()
-        if _digest(table.find(own(name)), said.source) != digest
+        for name, digest in wanted.digests.items()
+        if _digest(table.find(own(name)), wanted.source) != digest
     ]
     others = [
         name
         for row in _own_rows(call.services)
-        if (name := shown(row.name)) not in said.digests and _is_of(row, said.source)
+        if (name := shown(row.name)) not in wanted.digests and _is_of(row, wanted.source)
     ]
     return wire.ComparedTemplates(differ, others)
 

@@ -226,8 +226,8 @@ def _placed(
         at = "".join(f"/{escape(str(step))}" for step in path)
         if at and (pointer == at or pointer.startswith(f"{at}/")):
             detail = (
-                f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the parameter bounds, "
-                "choices or an example that fit"
+                f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the "
+                "parameter bounds, choices or an example that fit"
             )
             return ProblemError(problem.code, detail, pointer=f"/parameters/{escape(name)}")
     return problem.under(f"/{kind}")

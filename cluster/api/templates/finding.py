@@ -87,23 +87,23 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
     return sorted(found, key=lambda row: row.name)[:limit]
 
 
-def version_of(row: Template, said: str | int | None) -> TemplateVersion:
+def version_of(row: Template, wanted: str | int | None) -> TemplateVersion:
     """Returns the version with this number or tag, by default the active one. Raises
     ProblemError."""
-    number = row.active if said in (None, "") else row.tags.get(str(said), 0)
-    if not number and str(said).isdecimal() and str(said).isascii():
-        number = int(str(said)[:20])
+    number = row.active if wanted in (None, "") else row.tags.get(str(wanted), 0)
+    if not number and str(wanted).isdecimal() and str(wanted).isascii():
+        number = int(str(wanted)[:20])
     if not is_mine(row) and number != row.active:
         detail = (
             f"{row.name} belongs to another tenant, which chooses its version: leave this field out"
         )
         raise ProblemError("forbidden", detail, pointer="/version")
     found = row.version(number)
-    if found is None and said in (None, ""):
+    if found is None and wanted in (None, ""):
         found = row.versions[-1]  # No version is active yet, so use the newest draft.
     if found is None:
         kept = f"{row.versions[0].number} to {row.versions[-1].number}"
         tags = f", and the tags {', '.join(row.tags)}" if row.tags else ""
-        detail = f"template {shown(row.name)} has no version {said}: there are {kept}{tags}"
+        detail = f"template {shown(row.name)} has no version {wanted}: there are {kept}{tags}"
         raise ProblemError("unknown_template", detail, pointer="/version")
     return found

@@ -195,8 +195,8 @@ class Following:
                     if not code:
                         self._held.discard(job_id)
                     elif code not in OVERTAKEN:
-                        told = refusal(Rejected(code)).detail
-                        self.done.leave("job", str(job_id), told)
+                        why = refusal(Rejected(code)).detail
+                        self.done.leave("job", str(job_id), why)
         return changed
 
     async def _command(self, ids: list[int]) -> RemakeJobs:

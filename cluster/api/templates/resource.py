@@ -107,8 +107,8 @@ def view_of(services: Services, row: Template, version: TemplateVersion) -> wire
 def _parameter_view(parameter: Any) -> dict[str, Any]:
     from msgspec import to_builtins
 
-    said: dict[str, Any] = to_builtins(parameter)
-    return {"type": "string", **(said if WHO.get().sees_payloads else hidden_parameter(said))}
+    wanted: dict[str, Any] = to_builtins(parameter)
+    return {"type": "string", **(wanted if WHO.get().sees_payloads else hidden_parameter(wanted))}
 
 
 def _tags(row: Template, number: int) -> list[str]:
@@ -160,12 +160,12 @@ async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHist
 # -- changes -------------------------------------------------------------------------------------
 
 
-def _is_stored(row: Template, digest: str, said: wire.TemplateRequest) -> bool:
+def _is_stored(row: Template, digest: str, wanted: wire.TemplateRequest) -> bool:
     """Whether storing would change nothing. Applications send their templates at every start."""
     number = next((each.number for each in row.versions if each.digest == digest), 0)
-    if said.source is not None:
-        return number != 0 and row.tags.get(said.source) == number
-    return number != 0 and (said.draft or number == row.active)
+    if wanted.source is not None:
+        return number != 0 and row.tags.get(wanted.source) == number
+    return number != 0 and (wanted.draft or number == row.active)
 
 
 def _require_share(table: Templates, size: int) -> None:
@@ -188,24 +188,24 @@ async def change(services: Services, command: Any) -> None:
 
 
 @routes.add(
-    "PUT", ONE, "Store a version of a template and, unless it is a draft, activate it", need=DEFINE_TENANT,
+    "PUT", ONE, "Store a template version and activate it", need=DEFINE_TENANT,
     problems=("version_mismatch", "feature_level"), places={"name": PrintableLabel},
 )  # fmt: skip
 async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
-    """Content that is already stored keeps its version number."""
-    said, services, name = call.body, call.services, own(call.path("name"))
+    """A draft is not activated. Content that is already stored keeps its version number."""
+    wanted, services, name = call.body, call.services, own(call.path("name"))
     table = templates(services.raft.state)
     require_free(services, call.path("name"))
     require_few("templates", name, table.by_name, ADDRESSES_MAX)
     if table.find(name) is None:  # Earlier releases accepted any name.
         check_label(call.path("name"), "/name")
-    if said.source is not None and (fault := wire.tag_fault(said.source)):
+    if wanted.source is not None and (fault := wire.tag_fault(wanted.source)):
         raise refuse("/source", fault)
-    content = await off_loop(len(call.raw), kept, said)
+    content = await off_loop(len(call.raw), kept, wanted)
     await check(services, read_content(content))
     digest = await off_loop(len(content), digest_of, content)
-    row, expected = table.find(name), said.if_version or 0
-    if row is None or not _is_stored(row, digest, said) or expected not in (0, row.active):
+    row, expected = table.find(name), wanted.if_version or 0
+    if row is None or not _is_stored(row, digest, wanted) or expected not in (0, row.active):
         _require_share(table, len(content))
         await change(
             services,
@@ -214,10 +214,10 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
                 digest,
                 content,
                 WHO.get().label,
-                said.reason,
-                said.draft,
+                wanted.reason,
+                wanted.draft,
                 expected,
-                said.source or "",
+                wanted.source or "",
             ),
         )
     row = find_own(services, call.path("name"))
@@ -262,10 +262,10 @@ async def delete_template(call: Call[None, DeleteQuery]) -> None:
 async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     """Fills in the template and returns its kind, its version and the request. For a bad value,
     raises ProblemError that names the parameter, its type and the version."""
-    said, services = call.body, call.services
+    wanted, services = call.body, call.services
     row = find(services, call.path("name"))
-    version = version_of(row, said.version)
-    if said.version is None and not row.active:
+    version = version_of(row, wanted.version)
+    if wanted.version is None and not row.active:
         detail = f"template {call.path('name')} has drafts only: activate one, or give `version`"
         raise ProblemError("conflict", detail)
     content = content_in(services, row, version)
@@ -273,7 +273,7 @@ async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     try:
         size, tag = len(version.content) + len(call.raw), tag_of(call.path("name"), version.number)
         made = await off_loop(
-            size, filled_request, content, said.parameters, tag, services.settings
+            size, filled_request, content, wanted.parameters, tag, services.settings
         )
     except Unfit as error:
         parameter = content.parameters.get(error.name)
@@ -284,17 +284,17 @@ async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
         detail = f"{error.name:.64}{about} of template {label}: {why}"
         pointer = f"/parameters/{escape(error.name)}"
         raise ProblemError("validation", detail, pointer=pointer) from None
-    return kind, version.number, _with_options(kind, made, said)
+    return kind, version.number, _with_options(kind, made, wanted)
 
 
-def _with_options(kind: str, made: dict[str, Any], said: wire.FillRequest) -> dict[str, Any]:
+def _with_options(kind: str, made: dict[str, Any], wanted: wire.FillRequest) -> dict[str, Any]:
     """Applies the options of this one submission: its key and its start time."""
-    if said.key is not None:
-        made[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = said.key
+    if wanted.key is not None:
+        made[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = wanted.key
     given = {
         name: value
         for name in ("run_at", "delay_seconds")
-        if (value := getattr(said, name)) is not None
+        if (value := getattr(wanted, name)) is not None
     }
     if given and kind != "job":
         raise ProblemError(
@@ -307,7 +307,7 @@ def _with_options(kind: str, made: dict[str, Any], said: wire.FillRequest) -> di
 
 
 @routes.add(
-    "POST", f"{ONE}/preview", "Preview the request that a template makes from parameter values", need=READ_TENANT,
+    "POST", f"{ONE}/preview", "Preview a template with parameter values", need=READ_TENANT,
 )  # fmt: skip
 async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
     """The request is validated as it would be when submitted."""

@@ -133,8 +133,8 @@ async def _forgotten(
             step_id, spec.name, shown(spec.queue), "completed", None, [], 0, None,
             str(job_id) if job_id else None, None, None, output, None, [], None,
         ))  # fmt: skip
-    told = "the workflow has finished, and only the results of its final steps are kept"
-    head = (str(workflow_id), request.name, request.key, status, told)
+    message = "the workflow has finished, and only the results of its final steps are kept"
+    head = (str(workflow_id), request.name, request.key, status, message)
     return wire.WorkflowView(*head, created_at=None, deadline=None, finished_at=None, steps=steps)
 
 
@@ -145,11 +145,11 @@ def require_judged(
     encrypted output."""
     judged = {edge.step for plan in plans for edge in plan.after if edge.when is not None}
     if judged or request.timeout_seconds:
-        told = "conditions on outputs, and timeouts of workflows, need"
-        require_level(services.raft.feature_level, CORRECTIONS, told)
+        message = "conditions on outputs, and timeouts of workflows, need"
+        require_level(services.raft.feature_level, CORRECTIONS, message)
     if any(plan.is_followed for plan in plans):
-        told = "steps with `on_success` or `on_failure` need"
-        require_level(services.raft.feature_level, HOLDS, told)
+        message = "steps with `on_success` or `on_failure` need"
+        require_level(services.raft.feature_level, HOLDS, message)
     if any(plan.wait is not None and plan.wait.takes for plan in plans):
         require_level(services.raft.feature_level, HOLDS, "steps that consume events need")
     for step in map(plans.__getitem__, judged):
@@ -247,7 +247,7 @@ REFUSALS = {
     Rejected.CONFLICT: "another workflow now has this workflow's key",
     Rejected.FINISHED: "the workflow has finished, or is being undone",
     Rejected.NOT_READY: "the workflow has not finished yet: wait for it, or cancel it first",
-    Rejected.NOT_DEAD: "every step has completed: set failed_only to false to run all of them again",
+    Rejected.NOT_DEAD: "every step has completed: set failed_only to false to run them all again",
 }
 
 
@@ -259,8 +259,10 @@ async def _change(
     if result in REFUSALS:
         raise ProblemError("conflict", REFUSALS[result])
     if result is Rejected.STEPS_FOLLOWED or result is Rejected.CALLS_STOPPING:
-        told = f"A failed job of this workflow cannot simply be retried. {refusal(result).detail}"
-        raise ProblemError("conflict", told)
+        message = (
+            f"A failed job of this workflow cannot simply be retried. {refusal(result).detail}"
+        )
+        raise ProblemError("conflict", message)
     if result is Rejected.UNKNOWN_JOB:
         raise _unknown(str(workflow_id))
     return await _answer(services, find_workflow(services, str(workflow_id)))
@@ -334,8 +336,12 @@ async def _output(services: Services, job_id: int) -> bytes | None:
 
 
 def _after(edge: EdgeView) -> wire.EdgeView:
-    said = edge.when
-    when = None if said is None else wire.Condition(said.comparison, said.value, said.pointer)
+    condition = edge.when
+    when = (
+        None
+        if condition is None
+        else wire.Condition(condition.comparison, condition.value, condition.pointer)
+    )
     return wire.EdgeView(edge.step, edge.on, edge.at_least or None, when)
 
 

@@ -182,7 +182,7 @@ async def test_a_key_is_rotated_without_a_gap(api: Api) -> None:
     new = bearer(rotated.json["key"])
     again = await api("POST", f"/v1/keys/{key_id}/rotate", **admin)
     assert again.code == "conflict"
-    assert "is good until 2026-11-18 11:07 UTC" in again.json["detail"]
+    assert "is valid until 2026-11-18 11:07 UTC" in again.json["detail"]
     for headers in (old, new):
         assert (await api.get("/v1/access", **headers))["key_id"] == key_id
     api.node.clock.advance(60_000)

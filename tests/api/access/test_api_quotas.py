@@ -150,7 +150,10 @@ async def test_a_tenant_sees_its_workers_limits_and_quotas_and_no_others(tenants
     assert (await tenants.get("blue", "/v1/tenants/blue"))["quotas"]["jobs"] == 7
     for path in ("/v1/tenants/blue", "/v1/tenants/nobody"):
         refused = await tenants("red", "GET", path)
-        assert refused.json["detail"] == "this key is of red, and sees the quotas of that alone"
+        assert (
+            refused.json["detail"]
+            == "this key belongs to the tenant red and can only see its quotas"
+        )
     assert (await tenants("red", "PUT", "/v1/limits/customer", {"concurrency": 9})).status == 403
     assert (await tenants("red", "PUT", "/v1/tenants/red", {})).status == 403
 

@@ -71,14 +71,14 @@ async def test_one_cause_of_many_is_found_mended_and_replayed(tmp_path: Path) ->
         async with browsing(url) as at:
             await at.open()
             await at.click("Failures", "link")
-            await at.sees("40,000 jobs failed for good, of 3 causes.")
+            await at.sees("40,000 jobs failed permanently, from 3 causes.")
             await at.click("CardUnknown", "row")
             await at.click("Fix and replay 25,000 jobs")
             payload = at.page.locator("textarea")
             await payload.fill((await payload.input_value()).replace("vsa", "visa"))
             await at.sees('card: "visa"')
             await at.click("Replay 25,000 jobs")
-            await at.sees("15,000 jobs failed for good, of 2 causes.")
+            await at.sees("15,000 jobs failed permanently, from 2 causes.")
             assert at.clicks <= CLICKS_MAX
         counts = msgspec.json.decode((await client.transport.request("GET", "/v1/jobs/count")).body)
         assert counts["pending"] + counts["running"] == 25_000

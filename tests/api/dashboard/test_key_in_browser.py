@@ -29,7 +29,7 @@ async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> N
                     await at.page.wait_for_event("response", lambda got: "/stream" in got.url)
                 assert await at.page.get_by_text("does not answer").count() == 0
                 await key.fill(viewer.key)
-                await at.click("Use it")
+                await at.click("Use this key")
                 await key.wait_for(state="detached")
                 await at.sees("1 job of bake_bread in oven: no worker takes such jobs")
                 await at.page.get_by_role("link", name="Waiting 1").wait_for()
@@ -41,7 +41,7 @@ async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> N
                 await at.sees("customer: each")
                 await lead.access.revoke(viewer.id)
                 await key.wait_for()
-                await at.sees("This cluster asks for a key")
+                await at.sees("This cluster requires an API key")
 
 
 async def test_a_link_leads_to_its_place_also_for_who_signs_on_first() -> None:

@@ -32,7 +32,7 @@ async def test_jobs_are_found_by_metadata_and_cancelled_together() -> None:
         await box.fill('metadata:"order=7 a"')
         await box.press("Enter")
         await at.page.get_by_role("row", name="Invoice 7 a").nth(2).wait_for()
-        await at.page.get_by_label("Choose all on this page").click()
+        await at.page.get_by_label("Select all on this page").click()
         await at.click("Cancel 3")
         await at.click("Cancel 3 jobs")
         await at.page.locator("dialog[open]").wait_for(state="detached")

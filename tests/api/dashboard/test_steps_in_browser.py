@@ -47,13 +47,13 @@ async def test_steps_come_as_they_end_and_are_done_again() -> None:
             await at.sees(PLAN["text"])
             await client.events.send("paid", {"by": "ann"})
             await at.page.locator(".steps .status.failed").wait_for()
-            await at.page.locator(".steps tr", has_text="paid").get_by_text("Again…").click()
+            await at.page.locator(".steps tr", has_text="paid").get_by_text("Re-run…").click()
             await at.page.locator("dialog .again li", has_text="book").wait_for()
             await at.picture("steps")
             await at.click("Run again")
             assert await job.result(30) == "sent"
             await at.page.locator(".steps .status.completed", has_text="book").wait_for()
-            await at.page.locator(".steps tr", has_text="book").get_by_text("Again…").click()
+            await at.page.locator(".steps tr", has_text="book").get_by_text("Re-run…").click()
             await at.click("Run again")
             await at.sees(f"job {int(job.id) + 1}")
             assert await app.handle(str(int(job.id) + 1)).result(30) == "sent"

@@ -54,16 +54,16 @@ async def test_a_template_is_filled_in_and_taken_back() -> None:
             name: value for name, value in WANTED.items() if value is not None
         }
         await at.click("Submit")
-        await at.sees("Made")
+        await at.sees("Created")
         (job,) = (await client.jobs.list(name="reprot")).items
         assert job.payload == WANTED
         await at.click("Compare")
         await at.sees("job / name")
-        await at.click("Use…")
+        await at.click("Activate…")
         await at.page.locator("[name=reason]").fill("nobody has <i>this</i> task")
         await at.page.locator("[name=pending]").check()
-        await at.click("Use it")
-        await at.sees("1 job and 0 schedules follow")
+        await at.click("Activate this version")
+        await at.sees("Updated 1 job and 0 schedules")
         await at.sees("nobody has <i>this</i> task")
         assert (await client.jobs.get(job.id)).name == "report"
         await at.click(f"job {job.id}", "link")

@@ -44,7 +44,7 @@ async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
         await at.open(f"#jobs?job={job.id}")
         await at.click("Change…")
         await at.page.locator("textarea").fill('{"path": "/photos/1.jpg", "width": 80}')
-        await at.click("Change it")
+        await at.click("Save changes")
         await at.page.locator("dialog").wait_for(state="detached")
         await at.click("Run now")
         assert await job.result(30) == "/photos/1.jpg@80"
@@ -61,13 +61,13 @@ async def test_all_that_match_are_forgotten_after_their_number_was_told() -> Non
         await ask(client, "POST", "/v1/jobs/batch", [charge(number, None) for number in range(60)])
         await at.open("#jobs?status=failed&filter=queue:billing")
         await at.sees("Failed 60")
-        await at.page.get_by_label("Choose all on this page").check()
-        await at.click("Choose all 60 that match")
-        await at.click("Forget 60")
-        await at.click("Forget 60 jobs")
+        await at.page.get_by_label("Select all on this page").check()
+        await at.click("Select all 60 that match")
+        await at.click("Purge 60")
+        await at.click("Purge 60 jobs")
         await at.sees("No job matches.")
         await at.click("Undo…")
-        await at.click("Bring back 60 jobs")
+        await at.click("Restore 60 jobs")
         await at.sees("Failed 60")
 
 
@@ -89,7 +89,7 @@ async def test_what_can_be_replayed_is_although_much_cannot(
             await at.click("CardMissing", "row")
             await at.click("Fix and replay 3 jobs")
             await at.click("Replay 3 jobs")
-            await at.sees("2 jobs failed for good")
+            await at.sees("2 jobs failed permanently")
 
 
 # Points of edges that lie in boxes, but for their ends, or beyond the picture.

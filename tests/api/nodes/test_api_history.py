@@ -166,8 +166,8 @@ async def test_a_piece_is_sealed_for_its_cluster(api: Api, source: PeerHistoryCl
     ("answer", "problem"),
     [
         (web.Response(status=404, text="no such page"), "404: no reason given"),
-        (web.Response(text="{}"), "not what a node tells"),
-        (web.Response(body=bytes(2 << 20)), "an answer of 2097152 bytes"),
+        (web.Response(text="{}"), "not a history status"),
+        (web.Response(body=bytes(2 << 20)), "too large .2097152 bytes"),
     ],
 )
 async def test_strange_answers_are_told(

@@ -55,7 +55,10 @@ def installing(node):
     [
         (lambda node: node.raft.follow(None, None), "leader_known: no leader is known here"),
         (elected_with_an_open_question, "epoch_open: elected, and waits for a majority to hold"),
-        (with_a_clock_nobody_vouches_for, "epoch_open: elected, and waits for a majority's clocks"),
+        (
+            with_a_clock_nobody_vouches_for,
+            "epoch_open: this node was elected, and waits for a majority to confirm its clock",
+        ),
         (behind, "caught_up: 0 of 0 committed entries are applied"),
         (installing, "entries are applied, a snapshot is arriving"),
         (

@@ -59,7 +59,7 @@ async def test_the_timeline_tells_launches_and_what_was_left_out(five, node):
     events = (await five.get("/v1/schedules/x/timeline"))["events"]
     told = [(event["kind"], event["count"], event["text"]) for event in events]
     assert ("missed", 3, "left out: the schedule was paused") in told
-    assert ("skipped", 1, "left out: another run was alive") in told
+    assert ("skipped", 1, "left out: another run was still active") in told
     assert ("launched", 1, "started: job 3") in told
     assert {"resumed", "paused", "backfill_started"} <= {kind for kind, _, _ in told}
     assert [event["at"] for event in events] == sorted((e["at"] for e in events), reverse=True)

@@ -231,7 +231,7 @@ A = {"id": "a", "name": "t"}
         ([{**A, "after": ["a"]}], "/steps/0/after", "a -> a"),
         ([A, {**A, "id": "b", "payload": {"$output": "a"}}], "/steps/1/payload", "to `after`"),
         ([{**A, "payload": {"$item": True}}], "/steps/0/payload", "no `each`"),
-        ([{**A, "payload": {"x": {"$output": 3}}}], "/steps/0/payload", "nothing beside"),
+        ([{**A, "payload": {"x": {"$output": 3}}}], "/steps/0/payload", "no other fields"),
         ([{**A, "each": 3}], "/steps/0/each", "a list, or the id"),
         ([{**A, "max_parallel": 3}], "/steps/0/max_parallel", "`each`"),
         ([{"id": "a"}], "/steps/0/name", "required"),

@@ -1,4 +1,4 @@
-// What shall not be, when it was, and who is told.
+// The Alerts screen: alert rules, notification channels and recent incidents.
 import { useState } from "./hooks.js";
 import { change } from "./api.js";
 import { count, duration } from "./format.js";
@@ -8,20 +8,20 @@ import { Choice, Dialog, Given, Line, Time, link } from "./parts.js";
 
 const SCOPES = ["schedule", "task", "queue"];
 const part = (limit) => `${Number((limit * 100).toPrecision(3))} %`;
-// What can be watched: how the question reads, of what it can be, and how the answer reads.
+// For each kind of alert: its text in the form, its possible scopes, and its text in the list.
 const WATCHES = {
   failures: ["failed in a row", SCOPES, (limit) => `${limit} failed in a row`],
   failure_rate: ["of all jobs failed (0.05: 5 %)", ["task", "queue", ""], (limit) => `${part(limit)} of all jobs failed`],
   waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
-  workers: ["workers at least", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
+  workers: ["workers are the minimum", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${part(limit)} of all slots are taken`],
-  undos: ["failed workflows are not wholly undone", [""], (limit) => `${limit} failed workflows are not wholly undone`],
+  undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
   silence: ["seconds without a success", SCOPES, (limit) => `no success for ${duration(limit)}`],
 };
 const KINDS = { webhook: "Webhook", slack: "Slack", pagerduty: "PagerDuty", email: "E-mail" };
 
-/** Whether a message went out is told on the button that sent it. */
+/** Sends a test message and shows the result beside the button. */
 function Test({ channel }) {
   const [said, set] = useState(null);
   const send = async () => {
@@ -31,7 +31,7 @@ function Test({ channel }) {
     } catch (error) {
       set({ detail: error.message });
     }
-    document.dispatchEvent(new Event("look")); // the cluster has noted whether it works
+    document.dispatchEvent(new Event("look")); // Refresh the channel's state.
   };
   return html`${said && html`<span class=${said.delivered ? "soft" : "status failed"} role="status">${said.detail}</span> `}
     <button onClick=${send}>Test</button>`;
@@ -46,7 +46,7 @@ function EditAlert({ close, channels, alert }) {
   const scopes = WATCHES[fields.watch][1];
   const act = () => {
     const [, ...others] = alert?.notify || [];
-    // What is not asked for here stays as it was.
+    // Settings that this form does not show are kept.
     const kept = alert && { for_seconds: alert.for_seconds, quiet_seconds: alert.quiet_seconds,
       window_seconds: fields.watch === alert.watch ? alert.window_seconds : null };
     return change("PUT", `/v1/alerts/${encodeURIComponent(fields.name)}`, {
@@ -60,11 +60,11 @@ function EditAlert({ close, channels, alert }) {
     ${!alert && html`<${Line} title="Name" name="name" fields=${fields} set=${set} />`}
     <${Choice} title="When" name="watch" value=${fields.watch} onChoose=${choose}
       options=${Object.entries(WATCHES).map(([key, [text]]) => [key, `… ${text}`])} />
-    <${Line} title="How many" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />
-    <${Choice} title="Of" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
+    <${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />
+    <${Choice} title="Scope" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
       options=${scopes.map((each) => [each, each || "the cluster"])} />
-    ${fields.scope && html`<${Line} title="Called" name="subject" placeholder="* for each by itself" fields=${fields} set=${set} />`}
-    <${Choice} title="Tell" name="notify" value=${fields.notify} onChoose=${(notify) => set({ ...fields, notify })}
+    ${fields.scope && html`<${Line} title="Name in scope" name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
+    <${Choice} title="Notify" name="notify" value=${fields.notify} onChoose=${(notify) => set({ ...fields, notify })}
       options=${[...channels.map((each) => [each.name, each.name]), ["", "nobody"]]} />
     <${Line} title="What to do" name="note" maxlength="2000" fields=${fields} set=${set} /><//>`;
 }
@@ -79,16 +79,16 @@ function NewChannel({ close }) {
     return change("PUT", `/v1/channels/${encodeURIComponent(fields.name)}`, given);
   };
   return html`<${Dialog} title="New channel" verb="Create" act=${act} close=${close} isReady=${Boolean(fields.name)}>
-    <p>Addresses and keys are not shown again. They may be secret://name.</p>
+    <p>URLs and keys are not shown again after saving. You can refer to a stored secret as secret://name.</p>
     <${Line} title="Name" name="name" fields=${fields} set=${set} />
     <${Choice} title="Kind" name="kind" value=${fields.kind} options=${Object.entries(KINDS)}
       onChoose=${(kind) => set({ ...fields, kind, url: "", secret: "", sender: "", receivers: "" })} />
-    ${fields.kind !== "pagerduty" && html`<${Line} title=${isMail ? "Server" : "Address"} name="url" fields=${fields} set=${set}
+    ${fields.kind !== "pagerduty" && html`<${Line} title=${isMail ? "Server" : "URL"} name="url" fields=${fields} set=${set}
       placeholder=${isMail ? "smtp://user:password@host:587" : ""} />`}
-    ${["webhook", "pagerduty"].includes(fields.kind) && html`<${Line} title=${fields.kind === "webhook" ? "Signed with" : "Routing key"}
+    ${["webhook", "pagerduty"].includes(fields.kind) && html`<${Line} title=${fields.kind === "webhook" ? "Signing secret" : "Routing key"}
       name="secret" type="password" autocomplete="off" fields=${fields} set=${set} />`}
     ${isMail && html`<${Line} title="From" name="sender" fields=${fields} set=${set} />
-      <${Line} title="To" name="receivers" placeholder="several with commas" fields=${fields} set=${set} />`}<//>`;
+      <${Line} title="To" name="receivers" placeholder="separate addresses with commas" fields=${fields} set=${set} />`}<//>`;
 }
 
 function Delete({ noun, name, close }) {
@@ -98,12 +98,12 @@ function Delete({ noun, name, close }) {
 
 function Incidents() {
   const poll = usePoll("/v1/incidents?limit=20", 5000);
-  return html`<section class="block"><header><h2>What happened</h2></header>
-    <${Given} poll=${poll} empty="Nothing yet.">
+  return html`<section class="block"><header><h2>Recent incidents</h2></header>
+    <${Given} poll=${poll} empty="No alert has fired yet.">
       <table class="plain">${poll.data?.items.map((each) => html`<tr key=${each.id}>
         <td><${Time} at=${each.began_at} /></td>
         <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`} <span class="soft">${each.text}</span></td>
-        <td class="soft right">${each.over_at ? `over after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
+        <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
           : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last message</a>`}</td></tr>`)}</table><//>
   </section>`;
 }
@@ -114,13 +114,13 @@ export function Alerts() {
   const channels = usePoll("/v1/channels", 10_000);
   const known = channels.data?.items || [];
   return html`
-    <${Given} poll=${poll} empty="Nobody is told of anything: create a channel, then an alert.">
+    <${Given} poll=${poll} empty="No alerts yet. Create a channel, and then an alert that notifies it.">
       <table class="list">
-        <thead><tr><th>Alert</th><th>When</th><th class="wide">Tells</th><th /></tr></thead>
+        <thead><tr><th>Alert</th><th>When</th><th class="wide">Notifies</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((each) => {
           const scope = scopeOf(each);
           return html`<tr key=${each.name}>
-            <td class="text name">${each.name} ${each.open > 0 && html`<span class="status failed">${each.open > 1 ? `${each.open} now` : "now"}</span>`}</td>
+            <td class="text name">${each.name} ${each.open > 0 && html`<span class="status failed">${each.open > 1 ? `${each.open} firing` : "firing"}</span>`}</td>
             <td class="text name">${WATCHES[each.watch]?.[2](each.limit) || `${each.watch} ${each.limit}`}
               <span class="soft"> ${scope ? `${each[scope] === "*" ? "each" : ""} ${scope} ${each[scope] === "*" ? "" : each[scope]}` : ""}</span></td>
             <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}</td>
@@ -130,7 +130,7 @@ export function Alerts() {
       </table><//>
     <div class="pages"><button onClick=${() => open({ what: EditAlert, channels: known })}>New alert…</button></div>
     <section class="block"><header><h2>Channels</h2></header>
-      <${Given} poll=${channels} empty="None yet.">
+      <${Given} poll=${channels} empty="No channels yet.">
         <table class="plain">${known.map((each) => html`<tr key=${each.name}>
           <td class="text">${each.name} <span class="soft">${KINDS[each.kind] || each.kind} ${each.server} ${each.receivers.join(", ")}</span>
             ${each.state === "broken" && html` <span class="status failed">broken since <${Time} at=${each.broken_at} /></span> <span class="soft">${each.error}</span>`}

@@ -1,4 +1,4 @@
-// What a link opens that a message has brought: one question, for people without a key.
+// The page behind a notification's link. It lets a person without an API key answer one question.
 import { useEffect, useRef, useState } from "./hooks.js";
 import { render } from "./preact.js";
 import { change, read } from "./api.js";
@@ -10,7 +10,7 @@ const path = `/v1/answers/${window.location.pathname.split("/").pop()}`;
 
 const ENDS = {
   answered: (question) => `Answered by ${question.answered_by}, ${moment(question.answered_at)}`,
-  over: () => "Nobody waits for an answer any more.",
+  over: () => "This question is closed and can no longer be answered.",
 };
 
 function Page() {
@@ -19,7 +19,7 @@ function Page() {
   const [error, setError] = useState(null);
   const [isBusy, setBusy] = useState(false);
   useEffect(() => {
-    // Whoever opens the link again has perhaps answered a moment ago.
+    // Read from the leader, because the person may have answered a moment ago.
     read(path, undefined, "leader").then(set, setError);
   }, []);
   const send = async (event) => {
@@ -42,7 +42,7 @@ function Page() {
     ${question && !end && html`<form onSubmit=${send}>
       <${Deadline} at=${question.due_at} />
       <div ref=${box}><${Form} schema=${question.schema} /></div>
-      <label>Your name <span class="soft">if you like</span><input name="who" maxlength="100" autocomplete="name" /></label>
+      <label>Your name <span class="soft">optional</span><input name="who" maxlength="100" autocomplete="name" /></label>
       <button class="main" disabled=${isBusy}>Answer</button></form>`}
     ${error && html`<p class="trouble" role="alert">${error.message}</p>`}</main>`;
 }

@@ -1,10 +1,10 @@
-// Requests to the node that served this page. Reads are answered by that node itself, so a page
-// costs the leader nothing; for a moment after a change they ask for at least that change.
+// Sends requests to the node that served this page. That node serves reads from its own state, so the page does
+// not load the leader. For a few seconds after a change, reads are linearizable so that they show it.
 
 const FRESH_MS = 3000;
-const SHARED = { "Cache-Control": "max-age=1" }; // other pages may have asked the same just now
+const SHARED = { "Cache-Control": "max-age=1" }; // Lets the node share a response between pages.
 let changedAt = -FRESH_MS;
-let clockOffsetMs = 0; // the server's clock, ahead of this one
+let clockOffsetMs = 0; // How far the server's clock is ahead of the browser's.
 
 export class Problem extends Error {
   constructor(status, body) {
@@ -15,7 +15,7 @@ export class Problem extends Error {
   }
 }
 
-/** What a request shows for itself, where the cluster asks for keys. Only this tab keeps it. */
+/** Returns the Authorization header for this tab's API key, if it has one. */
 export const shown = () => {
   const key = sessionStorage.getItem("key");
   return key ? { Authorization: `Bearer ${key}` } : {};
@@ -26,7 +26,7 @@ export function useKey(key) {
   document.dispatchEvent(new Event("look"));
 }
 
-/** The time as the cluster has it: relative times are right on a machine whose clock is not. */
+/** Returns the cluster's time, so that relative times are right even if the browser's clock is wrong. */
 export const now = () => Date.now() + clockOffsetMs;
 
 async function send(method, path, body, signal, isText = false, isShared = false) {
@@ -43,7 +43,7 @@ async function send(method, path, body, signal, isText = false, isShared = false
     throw new Problem(0, { code: "unreachable", detail: "this node does not answer" });
   }
   const date = Date.parse(answer.headers.get("Date"));
-  // The header has whole seconds: smaller differences are none.
+  // The header has whole seconds, so ignore small differences.
   if (Math.abs(date - Date.now()) > 2000) clockOffsetMs = date - Date.now();
   else if (date) clockOffsetMs = 0;
   const text = await answer.text();
@@ -69,7 +69,7 @@ export function change(method, path, body) {
   });
 }
 
-/** `level` "leader" for what only the leader knows: progress, live logs, heartbeats. */
+/** Sends a GET. Use the level "leader" for data that only the leader has: progress, live logs and heartbeats. */
 export async function read(path, signal, level = "stale") {
   const isFresh = performance.now() - changedAt < FRESH_MS;
   const wanted = isFresh && level === "stale" ? "linearizable" : level;
@@ -83,7 +83,7 @@ export async function read(path, signal, level = "stale") {
   }
 }
 
-/** For what each node answers for itself. */
+/** Sends a GET to a route that each node serves itself. */
 export const readLocal = (path, signal, isText = false) => send("GET", path, undefined, signal, isText, !isText);
 
 export const query = (fields) =>

@@ -1,4 +1,4 @@
-// Doing something to many jobs: the count first, then part by part, with how far it has come.
+// Dialogs for bulk operations on jobs. They show the count first, then work in batches and report progress.
 import { useEffect, useMemo, useRef, useState } from "./hooks.js";
 import { change, now, read } from "./api.js";
 import { bodyOf } from "./filter.js";
@@ -7,31 +7,30 @@ import { html } from "./html.js";
 import { Dialog } from "./parts.js";
 
 const TRIES = 6;
-const PASSING = [0, 502, 503, 504]; // the node is gone or busy, or nobody knows what became of it
+const TRANSIENT = [0, 502, 503, 504]; // Transient: the node is unreachable or busy, or the outcome is unknown.
 
-/** What fits a filter is asked for again when an answer got lost: what was done no longer fits. */
-async function patiently(send, report) {
+/** Retries a request by filter after a transient error. This is safe because processed jobs no longer match. */
+async function withRetries(send, report) {
   for (let tries = 1; ; tries += 1) {
     try {
       return await send();
     } catch (error) {
-      if (tries === TRIES || !PASSING.includes(error.status)) throw error;
+      if (tries === TRIES || !TRANSIENT.includes(error.status)) throw error;
       report(`${error.message}; trying again`);
       await new Promise((done) => setTimeout(done, 1000 * tries));
     }
   }
 }
 
-/** Repeats a request until nothing is left; one takes at most 10,000 jobs, and may find that nothing
- * can be done to them. New ones that come in meanwhile do not make it endless. All parts can be
- * undone as one. */
+/** Repeats a request until no jobs are left. One request handles at most 10,000 jobs. The number of requests is
+ * limited, so new jobs cannot make the loop endless. All requests share one undo record. */
 async function inParts(send, total, report, isByFilter) {
   let done = 0;
   let refused = "";
   let undo;
   let cursor;
   for (let left = Math.ceil(total / 10_000) + 1; left > 0; left -= 1) {
-    const answer = await (isByFilter ? patiently(() => send({ undo, cursor }), report) : send({}));
+    const answer = await (isByFilter ? withRetries(() => send({ undo, cursor }), report) : send({}));
     undo ||= answer.undo || undefined;
     cursor = answer.next_cursor || undefined;
     const good = answer.items.filter((item) => item.ok).length;
@@ -43,7 +42,7 @@ async function inParts(send, total, report, isByFilter) {
   if (!done && refused) throw new Error(refused);
 }
 
-/** The API takes no filter that fits everything for a wish: all that live are those of two kinds. */
+/** The API refuses an empty filter, so "all jobs" is sent as two filters: pending and running. */
 const kindsOf = (filter) =>
   Object.values(filter).some(Boolean) ? [{ filter: bodyOf(filter) }] : [{ filter: { status: "pending" } }, { filter: { status: "running" } }];
 
@@ -54,7 +53,7 @@ export function Cancel({ ids, filter, total, told, close, onDone }) {
     onDone?.();
   };
   return html`<${Dialog} title=${`Cancel ${jobs(total)}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act} close=${close}>
-    <p>${told} Those that run are stopped. It can be undone for an hour.</p><//>`;
+    <p>${told} Running jobs are stopped. You can undo this for an hour.</p><//>`;
 }
 
 export function Purge({ ids, filter, total, close, onDone }) {
@@ -64,15 +63,15 @@ export function Purge({ ids, filter, total, close, onDone }) {
     await inParts((more) => change("POST", "/v1/dlq/purge", { ...body, ...more }), total, report, !ids);
     onDone?.();
   };
-  return html`<${Dialog} title=${`Forget ${jobs(total)}?`} verb=${`Forget ${jobs(total)}`} isBad act=${act} close=${close}>
-    <p>They can no longer be replayed. What happened to them stays in the history. It can be undone for an hour.</p><//>`;
+  return html`<${Dialog} title=${`Purge ${jobs(total)}?`} verb=${`Purge ${jobs(total)}`} isBad act=${act} close=${close}>
+    <p>Purged jobs can no longer be replayed, but they stay in the history. You can undo this for an hour.</p><//>`;
 }
 
 // -- replay, changed or not --------------------------------------------------------------------
 
 const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 
-/** What turns one payload into the other, as the API merges it; null when nothing does. */
+/** Returns the merge patch that turns one payload into the other, or null if they are equal. */
 export function difference(before, after) {
   const changes = {};
   for (const key of new Set([...Object.keys(before), ...Object.keys(after)])) {
@@ -88,7 +87,7 @@ function edited(text, example) {
   try {
     value = JSON.parse(text);
   } catch (error) {
-    return { error: `This is no JSON: ${error.message}` };
+    return { error: `This is not valid JSON: ${error.message}` };
   }
   if (!example || JSON.stringify(value) === JSON.stringify(example.payload)) return {};
   if (isObject(value) && isObject(example.payload)) return { merge: difference(example.payload, value) };
@@ -96,13 +95,13 @@ function edited(text, example) {
 }
 
 function Changed({ merge, payload, total }) {
-  if (payload !== undefined) return html`<p class="soft">${total > 1 ? "All get this same payload." : "The job gets this payload."}</p>`;
-  if (!merge) return html`<p class="soft">Change a field: only the difference goes into ${total > 1 ? "the others" : "the job"}.</p>`;
-  return html`<p>Changes in ${total > 1 ? "each of them" : "it"}: ${Object.entries(merge).map(([name, value]) => html`<code class="change">${name}${value === null ? " is taken out" : `: ${JSON.stringify(value)}`}</code>`)}</p>`;
+  if (payload !== undefined) return html`<p class="soft">${total > 1 ? "All jobs get this payload." : "The job gets this payload."}</p>`;
+  if (!merge) return html`<p class="soft">Edit a field. Only your changes are applied to ${total > 1 ? "each job" : "the job"}.</p>`;
+  return html`<p>Changes in ${total > 1 ? "each job" : "the job"}: ${Object.entries(merge).map(([name, value]) => html`<code class="change">${name}${value === null ? " is removed" : `: ${JSON.stringify(value)}`}</code>`)}</p>`;
 }
 
-/** Runs failed jobs again. The payload of one of them is the example: what is edited there is
- * changed in all, and each keeps the rest of its own. */
+/** Replays failed jobs. One job's payload serves as an example: edits to it are applied to all jobs, and each job
+ * keeps the rest of its own payload. */
 export function Replay({ ids, filter, total, exampleId, close, onDone }) {
   const [example, setExample] = useState(null);
   const [text, setText] = useState("");
@@ -130,7 +129,7 @@ export function Replay({ ids, filter, total, exampleId, close, onDone }) {
       <textarea ref=${area} name="payload" spellcheck="false" rows=${Math.min(14, text.split("\n").length + 1)}
         value=${text} onInput=${(event) => setText(event.target.value)} /></label>
       ${error ? html`<p class="trouble" role="alert">${error}</p>` : html`<${Changed} merge=${merge} payload=${payload} total=${total} />`}
-      <label class="line">Queue <input name="queue" value=${queue} placeholder=${total > 1 ? "as it was" : example.queue}
+      <label class="line">Queue <input name="queue" value=${queue} placeholder=${total > 1 ? "unchanged" : example.queue}
         onInput=${(event) => setQueue(event.target.value.trim())} /></label>`}
   <//>`;
 }

@@ -1,4 +1,4 @@
-// A job that has not started yet can still be told otherwise.
+// The dialog that edits a job that has not started yet.
 import { useState } from "./hooks.js";
 import { change } from "./api.js";
 import { pretty } from "./format.js";
@@ -7,7 +7,7 @@ import { Dialog, Line } from "./parts.js";
 
 const tell = (job, said) => change("PATCH", `/v1/jobs/${job.id}`, said);
 
-/** Also one that waits for its next attempt. */
+/** Makes a delayed job due now, including a job that waits for a retry. */
 export const runNow = (job) => tell(job, { delay_seconds: 0 });
 
 export function Change({ job, close }) {
@@ -20,11 +20,11 @@ export function Change({ job, close }) {
     try {
       if (fields.payload !== old.payload) said.payload = JSON.parse(fields.payload);
     } catch (error) {
-      throw new Error(`This is no JSON: ${error.message}`);
+      throw new Error(`This is not valid JSON: ${error.message}`);
     }
     return tell(job, said);
   };
-  return html`<${Dialog} title=${`Change job ${job.id}`} verb="Change it" act=${act} close=${close}
+  return html`<${Dialog} title=${`Change job ${job.id}`} verb="Save changes" act=${act} close=${close}
       isReady=${Object.keys(old).some((name) => fields[name] !== old[name])}>
     ${!job.isHidden && html`<label>Payload
       <textarea name="payload" spellcheck="false" rows=${Math.min(14, fields.payload.split("\n").length + 1)}

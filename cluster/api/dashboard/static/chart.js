@@ -1,4 +1,4 @@
-// Lines over time as SVG, which follows the colours of the page by itself.
+// Time series charts. They are SVG, so they follow the page's theme.
 import { useEffect, useRef, useState } from "./hooks.js";
 import { brief, clockTime, rate, secondTime } from "./format.js";
 import { html } from "./html.js";
@@ -11,7 +11,7 @@ const steps = (highest) => {
   return [1, 1.5, 2, 3, 4, 5, 6, 8, 10].map((n) => n * size).find((top) => top >= highest);
 };
 
-/** The line, one stretch for each without a gap, and what is below it. */
+/** Returns the SVG paths of a line and of the area below it. Missing values leave gaps. */
 function paths(values, x, y) {
   const stretches = [];
   values.forEach((value, at) => {
@@ -34,11 +34,12 @@ function useWidth(ref) {
   return width;
 }
 
-/** A young cluster has a short past: it fills the width. */
+/** The fewest steps shown. A new cluster's short history is stretched to the full width. */
 const SHORTEST = 30;
 const unknownBefore = (values, ahead) => Math.min(values.findIndex((value) => value != null), values.length - ahead - SHORTEST);
 
-/** `lines`: [{name, kind, values}], the newest value last; each step has `stepMs`, ending `atMs`. The last `ahead` steps are to come. */
+/** `lines` is [{name, kind, values}], with the newest value last. A step lasts `stepMs`, and the last is at `atMs`.
+ * The last `ahead` steps are in the future. */
 export function Chart({ lines: given, stepMs, atMs, unit, ahead = 0 }) {
   const cut = Math.max(0, unknownBefore(given[0].values, ahead));
   const lines = given.map((line) => ({ ...line, values: line.values.slice(cut) }));

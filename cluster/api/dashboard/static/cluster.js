@@ -1,4 +1,4 @@
-// Who does the work: nodes and workers.
+// The Cluster screen: nodes, releases, worker pools and workers.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { count, duration, inLine } from "./format.js";
@@ -18,7 +18,7 @@ function Nodes({ cluster }) {
       <thead><tr><th>Node</th><th>Role</th><th class="right">Entries behind</th><th class="right wide">Version</th><th /></tr></thead>
       <tbody>${told.members.map((member) => html`<tr key=${member.id}>
         <td class="text name">${member.http ? html`<a href=${`${member.http}/#cluster`}>${member.id}</a>` : member.id}
-          ${member.id === cluster?.node_id && html`<span class="soft"> this one</span>`}</td>
+          ${member.id === cluster?.node_id && html`<span class="soft"> this node</span>`}</td>
         <td><span class=${`status ${member.connected ? (member.role === "leader" ? "running" : "completed") : "failed"}`}>
           ${member.connected ? member.role : "not connected"}</span>${member.standing !== "voter" && html` <span class="soft">${member.standing}</span>`}</td>
         <td class="right">${count(behind(member))}</td>
@@ -26,8 +26,8 @@ function Nodes({ cluster }) {
         <td class="right buttons">${told.leader_id && member.role !== "leader" && member.connected && member.standing === "voter" &&
           html`<button onClick=${() => lead(member.id)}>Make leader…</button>`}</td></tr>`)}</tbody></table>
     ${told.warnings.map((text) => html`<p class="trouble">${text}</p>`)}
-    ${target && html`<${Dialog} title=${`Let ${target} lead?`} verb="Hand over" act=${act} close=${() => lead(null)}>
-      <p>Running jobs go on. New ones wait for a moment.</p><//>`}
+    ${target && html`<${Dialog} title=${`Make ${target} the leader?`} verb="Transfer leadership" act=${act} close=${() => lead(null)}>
+      <p>Running jobs continue. New jobs are delayed briefly.</p><//>`}
   </section>`;
 }
 
@@ -39,43 +39,43 @@ function Slots({ worker }) {
 
 const JOBS_MAX = 50;
 
-/** What a worker does just now. */
+/** Lists the jobs that a worker is running. */
 function Busy({ worker }) {
   const running = usePoll("/v1/jobs?status=running&limit=500&preview=500", 2000).data?.items || [];
   const known = new Map(running.map((job) => [job.id, job]));
   const ids = worker.running_jobs;
   return html`<tr class="opened"><td colspan="5">
-    ${!ids.length && html`<${Empty}>It has no job.<//>`}
+    ${!ids.length && html`<${Empty}>This worker is idle.<//>`}
     <table class="plain">${ids.slice(0, JOBS_MAX).map((id) => {
       const job = known.get(id);
       return html`<tr key=${id}><td><button class="link" onClick=${() => go({ job: id })}>${id}</button></td>
         <td class="text">${job?.name} <span class="soft">${job?.progress?.message || inLine(job?.payload)}</span>
-          ${worker.overrunning_jobs.includes(id) && html` <span class="status failed">beyond its timeout</span>`}</td>
+          ${worker.overrunning_jobs.includes(id) && html` <span class="status failed">past its timeout</span>`}</td>
         <td class="right soft">${job && runTime(job)}</td></tr>`;
     })}</table>
     ${ids.length > JOBS_MAX && html`<p class="soft">and ${count(ids.length - JOBS_MAX)} more</p>`}</td></tr>`;
 }
 
-/** Of which releases of the code workers are, and what waits for each; nothing while nobody says one. */
+/** Lists the workers' code releases and the jobs that wait for each. Hidden if no release is declared. */
 function Releases() {
   const items = usePoll("/v1/workers/releases", 5000, "leader").data?.items || [];
   if (!items.some((each) => each.release)) return null;
   return html`<section class="block"><header><h2>Releases</h2></header><table class="list">
-    <thead><tr><th>Release</th><th class="right">Workers</th><th class="right">Running</th><th class="right">Waiting for it</th></tr></thead>
+    <thead><tr><th>Release</th><th class="right">Workers</th><th class="right">Running</th><th class="right">Waiting jobs</th></tr></thead>
     <tbody>${items.map((each) => html`<tr key=${each.release}>
       <td class="text name">${each.release || html`<span class="soft">none</span>`}</td>
-      <td class="right">${count(each.workers)}${each.draining > 0 && html`<span class="soft">, ${count(each.draining)} leaving</span>`}</td>
+      <td class="right">${count(each.workers)}${each.draining > 0 && html`<span class="soft">, ${count(each.draining)} draining</span>`}</td>
       <td class="right">${count(each.running)}<span class="soft"> / ${count(each.slots)}</span></td>
       <td class="right">${each.waiting > 0 && !each.workers ? html`<span class="status held">${count(each.waiting)}</span>` : count(each.waiting)}</td>
     </tr>`)}</tbody></table></section>`;
 }
 
-/** Pools that lack workers; nothing while none does. */
+/** Lists the pools that need more workers. Hidden if there are none. */
 function Pools() {
   const items = (usePoll("/v1/scaling", 5000, "leader").data?.items || []).filter((each) => each.wanted_workers > each.workers);
   if (!items.length) return null;
   return html`<section class="block"><header><h2>More workers would help</h2></header><table class="list">
-    <thead><tr><th>Pool</th><th class="right">Workers</th><th class="right">Wanted</th><th class="wide">Why</th></tr></thead>
+    <thead><tr><th>Pool</th><th class="right">Workers</th><th class="right">Recommended</th><th class="wide">Why</th></tr></thead>
     <tbody>${items.map((each) => html`<tr key=${each.pool}><td class="text name">${each.pool}</td>
       <td class="right">${count(each.workers)}</td><td class="right">${count(each.wanted_workers)}</td>
       <td class="text soft wide">${each.why}</td></tr>`)}</tbody></table></section>`;
@@ -87,12 +87,12 @@ function Workers({ fields }) {
   return html`<section class="block"><header><h2>Workers</h2></header>
     <${Given} poll=${poll} empty="No worker is registered, so nothing runs. Start one with quorate worker.">
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th>Worker</th><th>Slots</th><th class="wide">Queues and labels</th><th class="right">Heard</th><th /></tr></thead>
+        <thead><tr><th>Worker</th><th>Slots</th><th class="wide">Queues and labels</th><th class="right">Last seen</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((worker) => html`<tr key=${worker.id} tabindex="0" aria-expanded=${fields.worker === worker.id}
             onClick=${(event) => event.target.closest("button") || go({ worker: fields.worker === worker.id ? "" : worker.id }, false)}>
           <td class="text name">${worker.name || worker.id} ${worker.name && worker.name !== worker.id && html`<span class="soft">${worker.id}</span>`}
             ${worker.status !== "active" && html` <span class="status held">${worker.status}</span>`}
-            ${worker.blocked_seconds && html` <span class="status failed" title="A task holds up its interpreter">blocked for ${duration(worker.blocked_seconds)}</span>`}</td>
+            ${worker.blocked_seconds && html` <span class="status failed" title="A task is blocking the worker's Python interpreter">blocked for ${duration(worker.blocked_seconds)}</span>`}</td>
           <td><${Slots} worker=${worker} /> ${count(worker.running)}<span class="soft"> / ${count(worker.slots)}</span></td>
           <td class="text soft wide">${[worker.queues.join(", "), ...Object.entries(worker.labels).map((label) => label.join("="))].join(" · ")}</td>
           <td class="right"><${Time} at=${worker.last_seen_at} /></td>
@@ -102,7 +102,7 @@ function Workers({ fields }) {
     <div class="pages">${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>
     ${leaving && html`<${Dialog} title=${`Drain ${leaving.name || leaving.id}?`} verb="Drain" close=${() => drain(null)}
       act=${() => change("POST", `/v1/workers/${leaving.id}/drain`, {})}>
-      <p>It finishes what it has, takes nothing more, and leaves.</p><//>`}
+      <p>The worker finishes its running jobs, takes no new jobs, and then exits.</p><//>`}
   </section>`;
 }
 

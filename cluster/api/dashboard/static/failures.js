@@ -1,4 +1,4 @@
-// Why jobs fail: a thousand failures mostly have three causes. Mend one, and replay its jobs.
+// The Failures screen: dead letters grouped by cause, so that a cause can be fixed and its jobs replayed.
 import { useState } from "./hooks.js";
 import { query } from "./api.js";
 import { Purge, Replay } from "./bulk.js";
@@ -17,7 +17,7 @@ function Opened({ group }) {
     <pre tabindex="0">${group.error_type}${group.example && `: ${group.example}`}</pre>
     <div class="buttons">
       <button class="main" onClick=${() => open("replay")}>Fix and replay ${jobs(group.count)}…</button>
-      <button onClick=${() => open("purge")}>Forget them</button>
+      <button onClick=${() => open("purge")}>Purge these jobs</button>
       <a href=${link("jobs", { status: "failed", filter: `group:${group.group}` })}>Show all</a>
     </div>
     <table class="plain">${poll.data?.items.map((job) => html`<tr key=${job.id}>
@@ -34,10 +34,10 @@ export function Failures({ fields }) {
   const { items = [], count: total, groups } = poll.data || {};
   const toggle = (group) => go({ group: fields.group === group.group ? "" : group.group }, false);
   return html`
-    ${total > 0 && html`<p class="lead">${jobs(total)} failed for good, of ${count(groups)} ${groups === 1 ? "cause" : "causes"}.</p>`}
-    <${Given} poll=${poll} empty="No job has failed for good. Jobs that use up their retries are kept here, by what went wrong.">
+    ${total > 0 && html`<p class="lead">${jobs(total)} failed permanently, from ${count(groups)} ${groups === 1 ? "cause" : "causes"}.</p>`}
+    <${Given} poll=${poll} empty="No job has failed permanently. Jobs that use up their retries (dead letters) appear here, grouped by error.">
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th class="right">Jobs</th><th class="wide">Task</th><th>What went wrong</th><th class="right wide">First</th><th class="right">Last</th></tr></thead>
+        <thead><tr><th class="right">Jobs</th><th class="wide">Task</th><th>Error</th><th class="right wide">First</th><th class="right">Last</th></tr></thead>
         <tbody>${items.map((group) => html`
           <tr key=${group.group} tabindex="0" aria-expanded=${fields.group === group.group} onClick=${() => toggle(group)}>
             <td class="right number"><b>${count(group.count)}</b></td>
@@ -47,5 +47,5 @@ export function Failures({ fields }) {
             <td class="right"><${Time} at=${group.last_at} /></td></tr>
           ${fields.group === group.group && html`<${Opened} key=${`${group.group}+`} group=${group} />`}`)}</tbody>
       </table><//>
-    ${groups > items.length && html`<p class="soft">The ${items.length} largest of ${count(groups)} are shown.</p>`}`;
+    ${groups > items.length && html`<p class="soft">The ${items.length} largest of ${count(groups)} groups are shown.</p>`}`;
 }

@@ -1,4 +1,4 @@
-// The filter box: `queue:mail error:"no card" name:charge`. What does not parse is explained.
+// Parses and writes the text of the filter box, such as `queue:mail error:"no card" name:charge`.
 
 export const FIELDS = ["queue", "name", "tag", "error", "metadata", "description", "group"];
 const TOKEN = /(?:([a-z_]+):)?(?:"((?:[^"\\]|\\.)*)"|(\S+))/gi;
@@ -15,14 +15,14 @@ export function parse(text) {
     const value = quoted?.replace(/\\(.)/g, "$1") ?? word;
     if (!FIELDS.includes(key))
       throw new FilterError(`there is no field “${field}”: use ${FIELDS.slice(0, 6).join(", ")}`);
-    if (word?.startsWith('"')) throw new FilterError('a " is not closed');
+    if (word?.startsWith('"')) throw new FilterError('a closing " is missing');
     if (!value) throw new FilterError(`“${key}:” needs a value, like queue:mail`);
     if (key === "metadata") {
       if (!/^[^:=]+[:=]/.test(value)) throw new FilterError("“metadata:” needs a name and a value, like metadata:order=42");
       found.metadata = [...(found.metadata || []), value];
       continue;
     }
-    if (found[key]) throw new FilterError(`“${key}” can be named once`);
+    if (found[key]) throw new FilterError(`“${key}” can only be given once`);
     found[key] = value;
   }
   return found;
@@ -35,7 +35,7 @@ export const write = (fields) =>
     .flatMap((key) => [fields[key]].flat().map((value) => `${key}:${quoted(value)}`))
     .join(" ");
 
-/** The same filter in the body of a request, where metadata are an object. */
+/** Converts a filter for a request body, where `metadata` is an object. */
 export const bodyOf = (fields) =>
   fields.metadata
     ? { ...fields, metadata: Object.fromEntries(fields.metadata.map((each) => /^([^:=]+)[:=](.*)$/s.exec(each).slice(1))) }

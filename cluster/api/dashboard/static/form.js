@@ -1,5 +1,5 @@
-// The form for an answer, drawn from its JSON Schema, and what was filled in as JSON.
-// The browser keeps what is typed, so a page that is drawn again changes nothing of it.
+// Builds the form for a question's answer from its JSON Schema, and reads the form back as JSON. The inputs are
+// uncontrolled, so re-rendering the page keeps what was typed.
 import { useRef, useState } from "./hooks.js";
 import { ago, dayTime, moment } from "./format.js";
 import { html } from "./html.js";
@@ -24,7 +24,7 @@ const defaultOf = (schema, part) => schema.default ?? part.default;
 /** A checkbox cannot be left unanswered, so only a boolean with a default gets one. */
 const isCheckbox = (schema, part) => part.type === "boolean" && !part.isNullable && typeof defaultOf(schema, part) === "boolean";
 
-/** A time as an input of the type datetime-local takes it. */
+/** Formats a time for an input of the type datetime-local. */
 const localTime = (time) => new Date(Date.parse(time) - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 
 /** Items that people add and remove. Each keeps its key, and with it what was typed. */
@@ -86,7 +86,7 @@ function Field({ root, schema, name, place, value, isNeeded }) {
 
 export const Form = ({ schema }) => html`<${Field} root=${schema} schema=${schema} place="" isNeeded />`;
 
-/** What the fields inside of `box` say; undefined where nothing was filled in that need not be. */
+/** Reads the answer from the form in `box`. Empty optional fields are left out. */
 export function answerIn(box, schema) {
   const inputs = Object.fromEntries([...box.querySelectorAll("input, select, textarea, fieldset")].map((each) => [each.name, each]));
   const itemsAt = (place, item) => inputs[place].dataset.items.split(" ").filter(Boolean).map((key) => read(item, below(place, key), true));
@@ -122,10 +122,10 @@ export function answerIn(box, schema) {
   return value;
 }
 
-/** Until when a question can be answered. */
+/** Shows the deadline for answering a question. */
 export const Deadline = ({ at }) => at && html`<p class="soft">Answer by <time datetime=${at} title=${moment(at)}>${dayTime(at)}</time> (${ago(at)}).</p>`;
 
-/** A refusal with the field that it is about. */
+/** Prefixes an API error with the field that it refers to. */
 export function placed(problem) {
   const field = problem.pointer?.replace(/^\/value\/?/, "");
   return field ? new Error(`${field}: ${problem.message}`) : problem;

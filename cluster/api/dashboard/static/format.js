@@ -1,4 +1,4 @@
-// Numbers, times and durations as people read them.
+// Formats numbers, times and durations for display.
 import { now } from "./api.js";
 
 const whole = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
@@ -18,7 +18,7 @@ export const brief = (value) => (value < 10_000 ? whole.format(value) : short.fo
 export const rate = (value) => (value >= 10 || value === 0 ? brief(value) : value.toFixed(1));
 export const jobs = (value) => `${count(value)} ${value === 1 ? "job" : "jobs"}`;
 
-/** Of millionths: more digits the less it is. */
+/** Formats an amount given in millionths of the currency unit. */
 export const money = (micros) => (micros == null ? "–" : (micros / 1e6).toLocaleString("en-US", { maximumSignificantDigits: micros < 1e6 ? 3 : 6 }));
 
 export function duration(seconds) {
@@ -42,13 +42,13 @@ export const between = (from, to) => (Date.parse(to) - Date.parse(from)) / 1000;
 export const moment = (time) => `${exact.format(new Date(time))} · ${time}`;
 export const clockTime = (ms) => clock.format(ms);
 export const secondTime = (ms) => second.format(ms);
-/** The shortest that says when it was: to the second today, with its day else. */
+/** Formats a time briefly: with seconds if it is today, and otherwise with its date. */
 export const pointTime = (time) =>
   new Date(time).toDateString() === new Date(now()).toDateString() ? second.format(new Date(time)) : dayTime(time);
-/** Times of the API within a sentence, as people read them. */
+/** Replaces the ISO timestamps in a sentence with local times. */
 export const readable = (text) => text?.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, pointTime);
 /** Names the browser's time zone, because a schedule shown next to it may use another one. */
 export const dayTime = (time) => `${day.format(new Date(time))} ${zonedClock.format(new Date(time))}`;
-/** A value in a line; lists have a text in place of what is long. */
+/** Formats a value on one line. In lists, the API sends a long payload as a shortened string. */
 export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : JSON.stringify(value));
 export const pretty = (value) => JSON.stringify(value, null, 2);

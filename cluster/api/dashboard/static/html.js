@@ -1,4 +1,4 @@
-// Elements from templates. Text is always text: nothing here, or in Preact, parses a string as HTML.
+// Creates elements from tagged templates. Neither this nor Preact ever parses an inserted string as HTML.
 import { h } from "./preact.js";
 import htm from "./htm.js";
 

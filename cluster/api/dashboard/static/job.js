@@ -1,4 +1,4 @@
-// One job: why it waits, what happened, what it said, what it was given and what it returned.
+// The panel for one job: why it waits, its timeline, logs, payload and result.
 import { useEffect, useState } from "./hooks.js";
 import { change, now } from "./api.js";
 import { Cancel, Replay } from "./bulk.js";
@@ -13,10 +13,10 @@ import { Asked } from "./questions.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
 import { Steps } from "./steps.js";
 
-const WORDS = { dead_letter: "failed for good", retrying: "next attempt", ready: "ready", scheduled: "due", waiting: "goes on" };
-const CLASSES = { passes: "passes by itself", yours: "yours to change", operator: "for an operator" };
+const WORDS = { dead_letter: "failed permanently", retrying: "next attempt", ready: "ready", scheduled: "due", waiting: "resumes" };
+const CLASSES = { passes: "resolves by itself", yours: "you can fix this", operator: "needs an operator" };
 
-/** What holds it, and who can change that; of one that runs or is over, why it ran when it did. */
+/** Explains what blocks a pending job and who can fix that, or why another job ran when it did. */
 function Why({ job }) {
   const { data } = usePoll(`/v1/jobs/${job.id}/why`, job.finished_at ? 0 : 2000, "leader");
   if (job.status !== "pending") return data && html`<p class="soft">${readable(data.explanation)}</p>`;
@@ -24,12 +24,12 @@ function Why({ job }) {
   const start = data.estimated_start?.p50;
   return html`<div class="why"><ul>${data.obstacles.map((each) => html`<li>${readable(each.detail)}
       <span class="soft"> · ${CLASSES[each.class] || each.class}</span></li>`)}</ul>
-    ${start && html`<p class="soft">It probably starts <${Time} at=${start} /></p>`}</div>`;
+    ${start && html`<p class="soft">Estimated start: <${Time} at=${start} /></p>`}</div>`;
 }
 
-// -- what happened -----------------------------------------------------------------------------
+// -- timeline ----------------------------------------------------------------------------------
 
-/** Waiting and running as parts of one bar. */
+/** A bar shows the time spent waiting and running. This maps the event that ended a run to its colour. */
 const ENDS = { completed: "completed", running: "running", waited: "completed" };
 
 function Bar({ events }) {
@@ -52,7 +52,7 @@ function Bar({ events }) {
 
 function Timeline({ events }) {
   const begun = events[0]?.at;
-  return html`<section class="block"><header><h3>What happened</h3></header>
+  return html`<section class="block"><header><h3>Timeline</h3></header>
     <${Bar} events=${events} />
     <ol class="timeline">${events.map((event) => html`<li class=${event.event}>
       <time title=${event.at || ""}>${event.at ? (event.at === begun ? pointTime(event.at) : `+${duration(Math.max(0, between(begun, event.at)))}`) : "now"}</time>
@@ -60,11 +60,11 @@ function Timeline({ events }) {
         ${event.detail && html`<em>${event.detail}</em>`}</span></li>`)}</ol></section>`;
 }
 
-// -- the whole ---------------------------------------------------------------------------------
+// -- the panel ---------------------------------------------------------------------------------
 
 const pairs = (found) => Object.entries(found).map((each) => each.join("=")).join(", ");
 
-/** The workflow whose step it is; its jobs have a tag that says so. */
+/** Returns the id of the job's workflow, which is stored in a tag. */
 const workflowOf = (job) => job.tags.map((tag) => /^workflow:(\d+)$/.exec(tag)?.[1]).find(Boolean);
 
 function Facts({ job }) {
@@ -78,7 +78,7 @@ function Facts({ job }) {
     ["Timeout", job.timeout_seconds && duration(job.timeout_seconds)],
     ["Keys", job.keys && pairs(job.keys)],
     ["Metadata", job.metadata && Object.entries(job.metadata).map((each) => html`<a class="tag" href=${link("jobs", { filter: write({ metadata: [each.join("=")] }) })}>${each.join("=")}</a>`)],
-    ["Needs", job.placement && pairs({ ...job.placement.resources, ...job.placement.requires })],
+    ["Requirements", job.placement && pairs({ ...job.placement.resources, ...job.placement.requires })],
     ["Submitted by", job.created_by],
     ["Expires", job.expires_at && html`<${Time} at=${job.expires_at} />`],
     ["Unique key", job.unique_key],

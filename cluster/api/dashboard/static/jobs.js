@@ -1,4 +1,4 @@
-// All jobs: chips by status, one filter box, and actions on everything that matches.
+// The Jobs screen: status chips, a filter box, and bulk actions on matching jobs.
 import { useEffect, useLayoutEffect, useMemo, useState } from "./hooks.js";
 import { now, query } from "./api.js";
 import { Cancel, Purge, Replay } from "./bulk.js";
@@ -20,25 +20,25 @@ function read(text) {
   }
 }
 
-/** Only what failed for good has an error to look for. */
+/** Whether the filter searches by error, which only works for dead letters. */
 const isByError = (fields) => Boolean(fields.error || fields.group);
 
 function pathOf(fields, status, cursor, error) {
   if (error) return "";
   const wanted = { ...fields, limit: LIMIT, cursor, preview: 500 };
-  // Those that can be replayed, and are counted: the history has the forgotten ones, too.
+  // List the dead letters, which match the count and can be replayed. The history also has purged jobs.
   if (status === "failed") return `/v1/dlq?${query(wanted)}`;
   return `/v1/jobs?${query({ ...wanted, status })}`;
 }
 
 export function FilterBox({ text, error, suggest, placeholder }) {
   const [typed, set] = useState(text || "");
-  // Before the next key: a later effect would wipe out what was typed meanwhile.
+  // This must run before the next keystroke. A later effect would erase what was typed in between.
   useLayoutEffect(() => set(text || ""), [text]);
   const apply = (event) => {
     event.preventDefault();
     const { fields, error: isWrong } = read(typed);
-    if (event.type === "submit" && !isWrong) document.activeElement.blur(); // the next keys are for the list
+    if (event.type === "submit" && !isWrong) document.activeElement.blur(); // Further keystrokes go to the list.
     if (fields.id) go({ job: fields.id });
     else go({ filter: typed.trim(), from: "" });
   };
@@ -72,7 +72,7 @@ export const runTime = (job) => {
 function Row({ job, isChosen, choose }) {
   const open = (event) => event.target.closest("input, a") || go({ job: job.id });
   return html`<tr tabindex="0" onClick=${open} class=${isChosen ? "chosen" : ""}>
-    <td class="check"><input type="checkbox" checked=${isChosen} aria-label=${`Choose job ${job.id}`} onChange=${() => choose(job.id)} /></td>
+    <td class="check"><input type="checkbox" checked=${isChosen} aria-label=${`Select job ${job.id}`} onChange=${() => choose(job.id)} /></td>
     <td><${Status} job=${job} /></td>
     <td class="text main"><a href=${`#jobs?job=${job.id}`} onClick=${(e) => { e.preventDefault(); go({ job: job.id }); }}>${job.name}</a>
       <span class="soft"> ${job.error_message ? `${job.error_type}: ${job.error_message}` : job.description || inLine(job.payload)}</span></td>
@@ -83,7 +83,7 @@ function Row({ job, isChosen, choose }) {
     <td class="right soft wide">${job.id}</td></tr>`;
 }
 
-/** What can be done to the chosen ones, or to all that match. */
+/** The toolbar of actions for the selected jobs, or for all jobs that match. */
 function Actions({ chosen, items, fields, status, clear }) {
   const [isAll, setAll] = useState(false);
   const [dialog, open] = useState("");
@@ -102,15 +102,15 @@ function Actions({ chosen, items, fields, status, clear }) {
   const done = () => { clear(); open(""); };
   const common = { close: () => open(""), onDone: done };
   const example = deadIds[0] || picked.find((job) => job.status === "failed")?.id;
-  return html`<div class="actions" role="toolbar" aria-label="Chosen jobs">
-    <b>${isAll ? `All ${jobs(live + dead)} that match` : `${count(chosen.size)} chosen`}</b>
-    ${canAll && html`<button class="quiet" onClick=${() => setAll(true)}>Choose all ${count(live + dead)} that match</button>`}
+  return html`<div class="actions" role="toolbar" aria-label="Selected jobs">
+    <b>${isAll ? `All ${jobs(live + dead)} that match` : `${count(chosen.size)} selected`}</b>
+    ${canAll && html`<button class="quiet" onClick=${() => setAll(true)}>Select all ${count(live + dead)} that match</button>`}
     ${toCancel > 0 && html`<button onClick=${() => open("cancel")}>Cancel ${count(toCancel)}</button>`}
     ${toReplay > 0 && html`<button onClick=${() => open("replay")}>Replay ${count(toReplay)}…</button>
-      <button onClick=${() => open("purge")}>Forget ${count(toReplay)}</button>`}
-    <button class="quiet" onClick=${clear}>None</button>
+      <button onClick=${() => open("purge")}>Purge ${count(toReplay)}</button>`}
+    <button class="quiet" onClick=${clear}>Clear selection</button>
     ${dialog === "cancel" && html`<${Cancel} ...${common} total=${toCancel} ids=${isAll ? undefined : liveIds}
-      filter=${{ ...fields, status: shown || undefined }} told=${isAll ? `All that match ${write(fields) || "no filter"}.` : ""} />`}
+      filter=${{ ...fields, status: shown || undefined }} told=${isAll ? `This cancels all jobs${write(fields) && ` that match ${write(fields)}`}.` : ""} />`}
     ${dialog === "replay" && html`<${Replay} ...${common} total=${toReplay} ids=${isAll ? undefined : deadIds} filter=${fields} exampleId=${example} />`}
     ${dialog === "purge" && html`<${Purge} ...${common} total=${toReplay} ids=${isAll ? undefined : deadIds} filter=${fields} />`}
   </div>`;
@@ -120,7 +120,7 @@ export function Jobs({ fields: address, live }) {
   const { fields, error } = useMemo(() => read(address.filter), [address.filter]);
   const status = isByError(fields) ? "failed" : address.status || "";
   const [chosen, setChosen] = useState(new Set());
-  // The list stands still while somebody chooses from it.
+  // Stop refreshing the list while jobs are selected.
   const poll = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
   const queues = usePoll("/v1/queues?limit=200", 30_000).data?.items || [];
   const clear = () => setChosen(new Set());
@@ -133,7 +133,7 @@ export function Jobs({ fields: address, live }) {
     if (!next.delete(id)) next.add(id);
     setChosen(next);
   };
-  // Counts change twice a second, and the rows have nothing to do with them.
+  // Memoize the rows, because the live counts re-render this screen twice a second.
   const rows = useMemo(() => items.map((job) => html`<${Row} key=${job.id} job=${job} isChosen=${chosen.has(job.id)} choose=${choose} />`), [poll.data, chosen]);
   const isWhole = items.length > 0 && items.every((job) => chosen.has(job.id));
   return html`
@@ -142,9 +142,9 @@ export function Jobs({ fields: address, live }) {
     <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} />
     ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? "No job matches." : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th class="check"><input type="checkbox" aria-label="Choose all on this page" checked=${isWhole}
+        <thead><tr><th class="check"><input type="checkbox" aria-label="Select all on this page" checked=${isWhole}
             onChange=${() => setChosen(isWhole ? new Set() : new Set(items.map((job) => job.id)))} /></th>
-          <th>Status</th><th>Task</th><th class="wide">Queue</th><th class="right wide">Attempt</th><th class="right wide">Ran</th>
+          <th>Status</th><th>Task</th><th class="wide">Queue</th><th class="right wide">Attempt</th><th class="right wide">Run time</th>
           <th class="right">When</th><th class="right wide">Id</th></tr></thead>
         <tbody>${rows}</tbody>
       </table><//>`}

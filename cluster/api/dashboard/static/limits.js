@@ -1,4 +1,4 @@
-// What is said of tasks and of keys: paused, limited, or held back until what they call is up again.
+// Pauses, limits and circuit breakers of tasks and keys.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { write } from "./filter.js";
@@ -16,13 +16,13 @@ const pathOf = (each) => {
 };
 const nameOf = (each) => (each.key ? `${each.key}: ${each.value ?? "each"}` : each.name);
 
-/** Tasks and keys of which anything is said. */
+/** Polls the tasks and keys that have a pause, a limit or a circuit breaker. */
 export function useLimits(everyMs = EVERY_MS) {
   const tasks = usePoll(`/v1/tasks?${query({ limit: 500, limited: true })}`, everyMs);
   const keys = usePoll(`/v1/limits?${query({ limit: 500 })}`, everyMs);
   const data = (tasks.data || keys.data) && { items: [...(tasks.data?.items || []), ...(keys.data?.items || [])] };
   const look = () => [tasks, keys].map((poll) => poll.look());
-  // Tasks are limited for all tenants together, so an admin of one reads the limits of its keys alone.
+  // Task limits apply to all tenants together, so a tenant's admin may only read the limits of keys.
   const error = keys.error || (tasks.error?.status === 403 ? null : tasks.error);
   return { data, error, look };
 }
@@ -40,29 +40,29 @@ function Edit({ row, close }) {
     const path = pathOf(isKey ? { key: given.name, value: given.value || null } : { name: given.name });
     const said = { concurrency: Number(given.concurrency) || null, rate: given.rate.trim() || null, breaker: Number(given.breaker) || null };
     if (!isKey) return change("PATCH", path, said);
-    // All of a key's limit is said at once, so what is not asked for here is said again.
+    // PUT replaces a key's whole limit, so send the settings that this form does not show again.
     const kept = { weight: row?.weight ?? null, burst: said.rate && (row?.burst ?? null), probe_seconds: said.breaker && (row?.probe_seconds ?? null) };
     const isNothing = Object.values({ ...said, weight: kept.weight }).every((each) => each == null);
     return isNothing ? change("DELETE", path) : change("PUT", path, { ...said, ...kept });
   };
   const common = { fields: given, set };
   return html`<${Dialog} title=${row ? `Limits of ${nameOf(row)}` : "New limit"} verb="Set" act=${act} close=${close} isReady=${Boolean(given.name)}>
-    ${!row && html`<${Choice} title="Of" name="kind" value=${given.kind} options=${KINDS} onChoose=${(kind) => set({ ...given, kind })} />
-      <${Line} title="Called" name="name" placeholder=${isKey ? "customer" : "send-mail"} ...${common} />
-      ${isKey && html`<${Line} title="Value" name="value" placeholder="each by itself" ...${common} />`}`}
-    <${Line} title="Jobs at a time" name="concurrency" type="number" min="1" placeholder="no limit" ...${common} />
-    <${Line} title="Starts" name="rate" placeholder="no limit; 100/s, 6000/m" ...${common} />
-    <${Line} title="Breaker" name="breaker" type="number" min="1" placeholder="failures in a row; then one job at a time tries" ...${common} /><//>`;
+    ${!row && html`<${Choice} title="Applies to" name="kind" value=${given.kind} options=${KINDS} onChoose=${(kind) => set({ ...given, kind })} />
+      <${Line} title="Name" name="name" placeholder=${isKey ? "customer" : "send-mail"} ...${common} />
+      ${isKey && html`<${Line} title="Value" name="value" placeholder="empty: each value separately" ...${common} />`}`}
+    <${Line} title="Concurrent jobs" name="concurrency" type="number" min="1" placeholder="no limit" ...${common} />
+    <${Line} title="Rate limit" name="rate" placeholder="no limit; 100/s, 6000/m" ...${common} />
+    <${Line} title="Circuit breaker" name="breaker" type="number" min="1" placeholder="failures in a row that open it" ...${common} /><//>`;
 }
 
 function Said({ each }) {
   const said = [
     each.concurrency && `${brief(each.concurrency)} at a time`, each.rate,
-    each.breaker && `breaker after ${each.breaker}`, each.weight && `weight ${each.weight}`,
+    each.breaker && `circuit breaker after ${each.breaker} ${each.breaker === 1 ? "failure" : "failures"}`, each.weight && `weight ${each.weight}`,
   ];
   return html`${each.paused && html`<span class="status held">paused</span> `}
-    ${each.breaker_opened_at && html`<span class="status failed">down</span> <${Time} at=${each.breaker_opened_at} />${" · "}`}
-    <span class="soft">${[each.breaker_opened_at && "one job at a time tries", each.note, ...said].filter(Boolean).join(" · ")}</span>`;
+    ${each.breaker_opened_at && html`<span class="status failed">breaker open</span> <${Time} at=${each.breaker_opened_at} />${" · "}`}
+    <span class="soft">${[each.breaker_opened_at && "probing with one job at a time", each.note, ...said].filter(Boolean).join(" · ")}</span>`;
 }
 
 function Row({ each, open, look }) {
@@ -72,7 +72,7 @@ function Row({ each, open, look }) {
     <td class="text name">${each.key ? nameOf(each) : html`<a href=${link("jobs", { filter: write({ name: each.name }) })}>${each.name}</a>`}</td>
     <td class="text main"><${Said} each=${each} /></td>
     <td class="right buttons">
-      ${each.breaker_opened_at && html`<button onClick=${post("breaker", { open: false })}>It is up again</button>`}
+      ${each.breaker_opened_at && html`<button onClick=${post("breaker", { open: false })}>Close breaker</button>`}
       ${isOne && (each.paused ? html`<button onClick=${post("resume")}>Resume</button>` : html`<button onClick=${() => open({ what: Pause, name: nameOf(each), path: pathOf(each) })}>Pause…</button>`)}
       <button class="wide" onClick=${() => open({ what: Edit, row: each })}>Limits…</button></td></tr>`;
 }
@@ -81,7 +81,7 @@ export function Limits() {
   const [dialog, open] = useState(null);
   const poll = useLimits();
   return html`<section class="block"><header><h2>Tasks and keys</h2></header>
-    <${Given} poll=${poll} empty="None is paused or limited.">
+    <${Given} poll=${poll} empty="No task or key is paused or limited.">
       <table class="list"><tbody>${poll.data?.items.map((each) => html`<${Row} key=${pathOf(each)} each=${each} open=${open} look=${poll.look} />`)}</tbody></table><//>
     <div class="pages"><button onClick=${() => open({ what: Edit })}>New limit…</button></div>
     ${dialog && html`<${dialog.what} ...${dialog} close=${() => open(null)} />`}

@@ -1,15 +1,15 @@
-// What changes by itself: the stream of counts, and polls of what is on screen. Both stop while the
-// page is hidden or paused.
+// Live updates: the stream of counts, and polling for the data on screen. Both stop while the page is hidden or
+// paused.
 import { useEffect, useRef, useState } from "./hooks.js";
 import { now, read, readLocal, shown } from "./api.js";
 
-const SILENT_MS = 20_000; // the stream says something every 15 seconds
+const SILENT_MS = 20_000; // The stream sends something at least every 15 seconds.
 const BUSY_FACTOR = 500;
 const RATE_MS = 5000;
 const listeners = new Set();
 
 export const live = {
-  counts: null, // as /v1/stats/stream tells them
+  counts: null, // from /v1/stats/stream
   rates: { completed: 0, failed: 0, submitted: 0 }, // per second
   state: "connecting", // live, lost, limited
   isPaused: false,
@@ -83,14 +83,14 @@ export async function begin() {
       await new Promise((resolve) => setTimeout(resolve, 200));
       continue;
     }
-    let isKeyless = false; // who asks for a key does answer
+    let isKeyless = false; // A node that responds with 401 is still reachable.
     try {
       await follow();
       failures = 0;
     } catch (error) {
       if (isIdle()) continue;
       if (error.isLimited) {
-        live.state = "limited"; // a key for some queues: the totals are not for it
+        live.state = "limited"; // A queue-scoped key may not read the totals.
         tell();
         await new Promise((resolve) => setTimeout(resolve, 60_000));
         continue;
@@ -118,7 +118,7 @@ document.addEventListener("visibilitychange", () => {
   if (document.hidden) controller?.abort();
   else document.dispatchEvent(new Event("look"));
 });
-// Rates fall to zero when nothing happens, though nothing is told then.
+// An idle cluster sends no events, so let the rates fall to zero here.
 setInterval(() => {
   if (!samples.length || isIdle()) return;
   const before = JSON.stringify(live.rates);
@@ -137,14 +137,14 @@ export function useLive() {
   return live;
 }
 
-/** `{data, error, look}` of a path, read again every so often; "" asks for nothing. `level`: "local" for what each node
- * answers for itself, "leader" for what only the leader knows. */
+/** Polls a path and returns `{data, error, look}`, where `look()` refreshes at once. An empty path polls nothing.
+ * `level` is "local" for routes that each node serves itself, or "leader" for data that only the leader has. */
 export function usePoll(path, everyMs = 2000, level = "stale") {
   const [found, set] = useState({ path: "", data: null, error: null });
   const look = useRef(() => {});
   useEffect(() => {
     look.current = () => {};
-    if (!path) return undefined; // nothing to ask for now: what was found stays
+    if (!path) return undefined; // Keep the last data.
     let isGone = false;
     let timer = 0;
     let asked = null;
@@ -160,7 +160,7 @@ export function usePoll(path, everyMs = 2000, level = "stale") {
         if (isGone || asked !== mine || error.name === "AbortError") return;
         set((old) => ({ path, data: old.path === path ? old.data : null, error }));
       }
-      // The busier a node is, the later it answers, and the less often it is asked.
+      // Poll a slow node less often, to reduce its load.
       const tookMs = performance.now() - begun;
       const pauseMs = Math.min(Math.max(everyMs, BUSY_FACTOR * tookMs), 5 * everyMs);
       if (!isGone && everyMs) timer = setTimeout(next, pauseMs);

@@ -1,10 +1,10 @@
-// What an attempt has written, with the colours that programs give their terminals.
+// Shows the log of an attempt, with ANSI colours.
 import { useEffect, useMemo, useRef, useState } from "./hooks.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Copy, Download } from "./parts.js";
 
-// Colours and weights end in "m"; whatever else a terminal obeys says nothing here.
+// Escapes that end in "m" set colours and weights. All other escapes are dropped.
 const ESCAPES = /\x1b(?:\[([\d;]*)m|\[[\d;?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[ -/]*[0-~])/g;
 
 export const plain = (text) => text.replace(ESCAPES, "");
@@ -12,7 +12,7 @@ export const plain = (text) => text.replace(ESCAPES, "");
 /** The style after an escape: [colour, weight], each "" or a class. */
 function styled([colour, weight], codes) {
   const numbers = codes.split(";").map(Number);
-  // Of the many colours of 38 and 48 the page has none, and their parameters are no codes.
+  // The extended colours (38 and 48) are not supported, and their parameters must not be read as codes.
   const end = numbers.findIndex((code) => code === 38 || code === 48);
   for (const code of end < 0 ? numbers : numbers.slice(0, end)) {
     if (code === 0) [colour, weight] = ["", ""];
@@ -24,7 +24,7 @@ function styled([colour, weight], codes) {
   return [colour, weight];
 }
 
-/** Lines of [{style, text}]; of a line that was written over, as by a progress bar, the last state. */
+/** Splits a log into lines of [{style, text}]. An overwritten line, such as a progress bar, keeps its last state. */
 export function linesOf(text) {
   const lines = [[]];
   let style = ["", ""];
@@ -60,7 +60,7 @@ export function Logs({ id, isRunning }) {
   useEffect(() => {
     if (box.current && isAtEnd.current) box.current.scrollTop = box.current.scrollHeight;
   }, [shown?.text]);
-  if (!shown) return isRunning && html`<section class="block"><header><h3>Log</h3></header><p class="empty">It has said nothing yet.</p></section>`;
+  if (!shown) return isRunning && html`<section class="block"><header><h3>Log</h3></header><p class="empty">The job has not logged anything yet.</p></section>`;
   return html`<section class="block"><header><h3>Log</h3>
       ${items.length > 1 && html`<div class="choice">${items.map((item) => html`<button aria-pressed=${item === shown}
         onClick=${() => want(item.attempt)} title=${`Attempt ${item.attempt}`}>${item.attempt}</button>`)}</div>`}

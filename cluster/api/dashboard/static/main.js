@@ -1,4 +1,4 @@
-// The frame: where one is, what is alive, and the keys.
+// The page's frame: navigation, connection status, the API key form and keyboard shortcuts.
 import { useEffect, useLayoutEffect, useState } from "./hooks.js";
 import { render } from "./preact.js";
 import { readLocal, useKey } from "./api.js";
@@ -35,8 +35,8 @@ const SCREENS = {
 };
 const KEYS = [
   ...Object.values(SCREENS).map(({ key, title }) => [key, title]),
-  ["/", "filter"], ["↑ ↓ Enter", "along a list, open"],
-  ["Esc", "close"], ["p", "pause updates"], ["t", "light or dark"], ["?", "these keys"],
+  ["/", "filter"], ["↑ ↓ Enter", "move through a list, open a row"],
+  ["Esc", "close"], ["p", "pause updates"], ["t", "light or dark"], ["?", "show these shortcuts"],
 ];
 
 function usePlace() {
@@ -58,7 +58,7 @@ root.dataset.theme = localStorage.getItem("theme") || "";
 function turnTheme() {
   const isDark = root.dataset.theme ? root.dataset.theme === "dark" : dark.matches;
   const wanted = isDark ? "light" : "dark";
-  // What the system wants needs no choice of one's own.
+  // Store no preference if the theme matches the system's.
   root.dataset.theme = (wanted === "dark") === dark.matches ? "" : wanted;
   localStorage.setItem("theme", root.dataset.theme);
 }
@@ -91,24 +91,24 @@ function useKeys({ isPaused }, setHelp) {
 
 function State({ live }) {
   const [word, title] = live.isPaused
-    ? ["Paused", "Go on (p)"]
-    : { live: ["Live", "Pause updates (p)"], limited: ["Live", "Pause updates (p)"], lost: ["No answer", "This node does not answer"] }[live.state] || ["…", ""];
+    ? ["Paused", "Resume updates (p)"]
+    : { live: ["Live", "Pause updates (p)"], limited: ["Live", "Pause updates (p)"], lost: ["Offline", "This node does not answer"] }[live.state] || ["…", ""];
   return html`<button class=${`state ${live.isPaused ? "paused" : live.state}`} title=${title}
     aria-pressed=${live.isPaused} onClick=${() => pause(!live.isPaused)}>${word}</button>`;
 }
 
-/** When the node that served the page is gone, the others go on. */
+/** Offers links to the other nodes when the node that served the page is unreachable. */
 function Lost({ members }) {
   const others = members.filter((member) => member.http && !member.isOwn);
   return html`<p class="trouble lost" role="alert">This node does not answer.
-    ${others.length > 0 && html` Go on at ${others.map((member, at) => html`${at > 0 && " or "}<a
+    ${others.length > 0 && html` Continue on ${others.map((member, at) => html`${at > 0 && " or "}<a
       href=${`${member.http}/${window.location.hash}`}>${member.id}</a>`)}.`}</p>`;
 }
 
-/** Whoever signs on elsewhere comes back to where he was, as a link may have brought him there. */
+/** Saves the current screen, so that the user returns to it after signing on at the issuer. */
 const leave = () => sessionStorage.setItem("place", window.location.hash);
 
-/** Asked for where the cluster wants one and this tab has none that is good. */
+/** Asks for an API key if the cluster requires one and this tab has no valid key. */
 function KeyForm({ close, onDone }) {
   const [key, set] = useState("");
   const [signOn, setSignOn] = useState([]);
@@ -117,18 +117,18 @@ function KeyForm({ close, onDone }) {
   }, []);
   const act = async () => {
     useKey(key);
-    await readLocal("/v1/queues?limit=1"); // which every key may read, also that of a tenant
+    await readLocal("/v1/queues?limit=1"); // Tests the key. Every key may read this route.
     onDone();
   };
-  return html`<${Dialog} title="This cluster asks for a key" verb="Use it" act=${act} close=${close} isReady=${Boolean(key.trim())}>
+  return html`<${Dialog} title="This cluster requires an API key" verb="Use this key" act=${act} close=${close} isReady=${Boolean(key.trim())}>
     ${signOn.length > 0 && html`<p>Sign on: ${signOn.map((name, at) => html`${at > 0 && ", "}<a
       href=${`/v1/access/login?sign_on=${encodeURIComponent(name)}`} onClick=${leave}>${name}</a>`)}</p>`}
-    <p>This tab keeps it until it is closed.</p>
+    <p>The key is stored in this browser tab until you close the tab.</p>
     <label>Key <input name="key" type="password" autocomplete="off" placeholder="qrt_…" value=${key}
       onInput=${(event) => set(event.target.value)} /></label><//>`;
 }
 
-/** Whether it has been so for a while: mostly another node leads within a second. */
+/** Whether a condition has lasted 1.5 seconds. This hides a normal failover, which takes under a second. */
 function useLasting(isSo) {
   const [lasts, set] = useState(false);
   useEffect(() => {
@@ -146,7 +146,7 @@ function Page() {
   const { screen, fields } = usePlace();
   const live = useLive();
   const [isHelp, setHelp] = useState(false);
-  const [keyless, setKeyless] = useState(""); // then "ask", and "told" when that was closed
+  const [keyless, setKeyless] = useState(""); // "ask" shows the form, and "told" a banner after it was closed.
   const [members, setMembers] = useState([]);
   const cluster = usePoll("/v1/cluster", 5000).data;
   const isLeaderless = useLasting(live.counts ? live.counts.leader === null : cluster?.has_quorum === false);
@@ -171,15 +171,15 @@ function Page() {
       <div class="foot">
         <${State} live=${live} />
         <button class="quiet" onClick=${turnTheme} title="Light or dark (t)">Theme</button>
-        <button class="quiet" onClick=${() => setHelp(!isHelp)} title="Keys (?)">Keys</button>
+        <button class="quiet" onClick=${() => setHelp(!isHelp)} title="Keyboard shortcuts (?)">Shortcuts</button>
       </div>
     </nav>
     <main>
       ${live.state === "lost" && !live.isPaused && html`<${Lost} members=${members} />`}
       ${isLeaderless && live.state !== "lost" && html`<p class="trouble" role="alert">
-        No leader is known: nothing can be changed now, and what you see may be old.</p>`}
-      ${keyless === "told" && html`<p class="trouble" role="alert">This cluster asks for a key.
-        <button onClick=${() => setKeyless("ask")}>Enter it</button></p>`}
+        No leader is known: nothing can be changed now, and the data shown may be out of date.</p>`}
+      ${keyless === "told" && html`<p class="trouble" role="alert">This cluster requires an API key.
+        <button onClick=${() => setKeyless("ask")}>Enter a key</button></p>`}
       <h1 class="hidden">${known.title}</h1>
       ${known.hasUndo && html`<${Undo} />`}
       <${known.view} fields=${fields} live=${live} cluster=${cluster} />
@@ -187,12 +187,12 @@ function Page() {
     ${fields.job && html`<${Job} key=${fields.job} id=${fields.job} close=${() => go({ job: "" })} />`}
     ${keyless === "ask" && html`<${KeyForm} onDone=${() => setKeyless("")}
       close=${() => setKeyless((before) => before && "told")} />`}
-    ${isHelp && html`<${Drawer} title="Keys" close=${() => setHelp(false)}><h2>Keys</h2>
+    ${isHelp && html`<${Drawer} title="Keyboard shortcuts" close=${() => setHelp(false)}><h2>Keyboard shortcuts</h2>
       <dl>${KEYS.map(([keys, what]) => html`<dt><kbd>${keys}</kbd></dt><dd>${what}</dd>`)}</dl>
-      <p class="soft block">All of this is the <a href="/docs">public API</a>.</p><//>`}`;
+      <p class="soft block">The dashboard uses only the <a href="/docs">public API</a>.</p><//>`}`;
 }
 
-// Whoever signed on elsewhere comes back with a key, which shall not stay in the address.
+// After single sign-on, the URL contains the key. Store it and remove it from the URL.
 if (window.location.hash.startsWith("#key=")) {
   useKey(window.location.hash.slice(5));
   window.history.replaceState(null, "", `/${sessionStorage.getItem("place") || ""}`);

@@ -1,4 +1,4 @@
-// Is all well? What runs, what waits, what needs somebody.
+// The overview screen: current counts, throughput, and problems that need attention.
 import { useState } from "./hooks.js";
 import { Chart } from "./chart.js";
 import { write } from "./filter.js";
@@ -20,7 +20,7 @@ function Figure({ name, value, unit, note, href, isBad }) {
     <span>${name}</span><b>${value}<small>${unit}</small></b><em>${note}</em></a>`;
 }
 
-/** What somebody should look at, the most urgent first. */
+/** Lists the problems that need attention, the most urgent first. */
 function needs({ counts, cluster, held, oldest, alerts, limits }) {
   const firing = (alerts || []).flatMap((alert) => alert.incidents.filter((each) => each.fired_at));
   const found = firing.map((each) => ({ text: `${each.alert}${each.subject ? ` (${each.subject})` : ""}: ${each.text}, ${ago(each.fired_at)}`, href: link("alerts") }));
@@ -29,14 +29,14 @@ function needs({ counts, cluster, held, oldest, alerts, limits }) {
     if (!member.connected) found.push({ text: `node ${member.id} is not connected`, href: link("cluster") });
   if (counts && !counts.slots && counts.jobs.pending) found.push({ text: "no worker is registered", href: link("cluster") });
   for (const each of broken(limits))
-    found.push({ text: `what ${each.name} calls went down ${ago(each.since)}: one job at a time tries`, href: link("queues") });
+    found.push({ text: `the circuit breaker of ${each.name} opened ${ago(each.since)}: probing with one job at a time`, href: link("queues") });
   for (const each of held || [])
     found.push({
       text: `${jobs(each.ready)} of ${each.name} in ${each.queue}: ${HELD[each.reason] || each.reason.replaceAll("_", " ")}`,
       href: link("jobs", { status: "pending", filter: write(each) }),
     });
   if (oldest && oldest.seconds > OLD_SECONDS && !held?.some((each) => each.queue === oldest.name))
-    found.push({ text: `${oldest.name} keeps jobs waiting for ${duration(oldest.seconds)}`, href: link("queues") });
+    found.push({ text: `the oldest job in queue ${oldest.name} has waited for ${duration(oldest.seconds)}`, href: link("queues") });
   return found;
 }
 
@@ -44,8 +44,8 @@ const SHOWN = 8;
 
 function Needs({ found, isNew }) {
   const [isWhole, setWhole] = useState(false);
-  if (isNew) return html`<${Empty}>A worker: start one with <kbd>quorate worker MODULE:APP</kbd>, and give it something to do with <kbd>quorate submit</kbd>.<//>`;
-  if (!found.length) return html`<${Empty}>Nothing. All is well.<//>`;
+  if (isNew) return html`<${Empty}>No worker is running. Start one with <kbd>quorate worker MODULE:APP</kbd>, and submit a job with <kbd>quorate submit</kbd>.<//>`;
+  if (!found.length) return html`<${Empty}>Nothing needs attention.<//>`;
   return html`<ul class="needs">${found.slice(0, isWhole ? found.length : SHOWN).map((each) => html`<li><a href=${each.href}>${each.text}</a></li>`)}</ul>
     ${!isWhole && found.length > SHOWN && html`<button class="quiet" onClick=${() => setWhole(true)}>${count(found.length - SHOWN)} more</button>`}`;
 }
@@ -53,8 +53,8 @@ function Needs({ found, isNew }) {
 const FORECAST_HOURS = { hour: 0.4, days: 12 };
 const AHEAD_SECONDS = { hour: 1200, days: 12 * 3600 };
 
-/** What waited, and what will. A forecast has a hundred steps however far it goes, so it is asked
- * for little more than is drawn; and it is older than the counts, so it is placed by its own time. */
+/** Charts past and forecast waiting jobs. A forecast always has a hundred steps, so request little more than is
+ * drawn. The forecast is older than the counts, so it is aligned by its own timestamp. */
 function Waiting({ data, span }) {
   const { data: forecast } = usePoll(`/v1/forecast?hours=${FORECAST_HOURS[span]}`, 120_000, "local");
   const waiting = forecast?.waiting || [];
@@ -91,7 +91,7 @@ function History() {
 function Next() {
   const poll = usePoll("/v1/schedules?order=next_run&limit=20&preview=500", 5000);
   return html`<section class="block"><header><h2>Next runs</h2></header>
-    <${Given} poll=${poll} empty="No schedule has a run to come.">
+    <${Given} poll=${poll} empty="No schedule has an upcoming run.">
       <table class="plain">${poll.data?.items.map((each) => html`<tr key=${each.id}>
         <td><${Time} at=${each.next_run} /></td>
         <td class="text"><a href=${link("schedules", { schedule: each.id })}>${each.id}</a></td>
@@ -102,7 +102,7 @@ function Next() {
 function Failed() {
   const poll = usePoll("/v1/dlq/groups?limit=6", 5000);
   return html`<section class="block"><header><h2>Failing</h2></header>
-    <${Given} poll=${poll} empty="No job has failed for good.">
+    <${Given} poll=${poll} empty="No job has failed permanently.">
       <table class="plain">${poll.data?.items.map((each) => html`<tr key=${each.group}>
         <td class="right number">${brief(each.count)}</td>
         <td class="text"><div class="short"><a href=${link("failures", { group: each.group })}>${each.name}</a>
@@ -124,13 +124,13 @@ export function Now({ live, cluster }) {
   const isLimited = live.state === "limited";
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
   const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits });
-  const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "none is due";
+  const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
   if (isLimited) return html`
     ${own && html`<div class="figures three">
       <${Figure} name="Waiting" value=${brief(own.pending)} href=${link("jobs", { status: "pending" })} note=${waits} />
-      <${Figure} name="Running" value=${brief(own.running)} href=${link("jobs", { status: "running" })} note="of the queues of this key" />
-      <${Figure} name="Failed" value=${brief(own.failed)} href=${link("failures")} isBad=${own.failed > 0} note="for good" /></div>`}
-    <section class="block"><header><h2>Needs you</h2></header><${Needs} found=${found} /></section>
+      <${Figure} name="Running" value=${brief(own.running)} href=${link("jobs", { status: "running" })} note="in this key's queues" />
+      <${Figure} name="Failed" value=${brief(own.failed)} href=${link("failures")} isBad=${own.failed > 0} note="permanently" /></div>`}
+    <section class="block"><header><h2>Needs attention</h2></header><${Needs} found=${found} /></section>
     <div class="two"><${Failed} /><${Next} /></div>`;
   if (!counts) return html`<p class="empty">…</p>`;
   const free = Math.max(counts.slots - counts.jobs.running, 0);
@@ -141,11 +141,11 @@ export function Now({ live, cluster }) {
       <${Figure} name="Waiting" value=${brief(counts.jobs.pending)} href=${link("jobs", { status: "pending" })}
         note=${waits} />
       <${Figure} name="Failed" value=${brief(counts.dead_letters)} href=${link("failures")} isBad=${counts.dead_letters > 0}
-        note=${rates.failed ? `${rate(rates.failed)}/s now` : "no new ones"} />
+        note=${rates.failed ? `${rate(rates.failed)}/s now` : "no new failures"} />
       <${Figure} name="Free slots" value=${count(free)} unit=${` of ${count(counts.slots)}`} href=${link("cluster")}
         isBad=${!counts.slots && counts.jobs.pending > 0} note=${`${count(counts.workers)} ${counts.workers === 1 ? "worker" : "workers"}`} />
     </div>
-    <section class="block"><header><h2>Needs you</h2></header><${Needs} found=${found} isNew=${!counts.slots && !counts.jobs.completed && !found.length} /></section>
+    <section class="block"><header><h2>Needs attention</h2></header><${Needs} found=${found} isNew=${!counts.slots && !counts.jobs.completed && !found.length} /></section>
     <${History} />
     <div class="two"><${Failed} /><${Next} /></div>`;
 }

@@ -1,4 +1,4 @@
-// The form for the parameters of a template, drawn from their types, and the same as a curl line.
+// Builds the form for a template's parameters from their types, and the equivalent curl command.
 import { inLine, pretty } from "./format.js";
 import { html } from "./html.js";
 
@@ -8,13 +8,13 @@ const isText = (parameter) => parameter.type === "string" && !parameter.choices;
 const choicesOf = (parameter) => parameter.choices ?? (parameter.type === "boolean" && parameter.default === null ? [true, false] : null);
 const isMissing = (text) => text === "" || text === undefined;
 
-/** A moment as the browser's field has it, which knows no zone but this one. */
+/** Formats a time for a datetime-local input, which uses the browser's time zone. */
 function localTime(text) {
   const at = new Date(text);
   return Number.isNaN(+at) ? "" : new Date(at - at.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }
 
-/** What a field holds before anything is typed. */
+/** Returns a field's initial text: the parameter's default, or else its example. */
 function textOf(parameter) {
   const value = "default" in parameter ? parameter.default : parameter.example;
   if (parameter.type === "boolean" && !choicesOf(parameter)) return value === true;
@@ -36,8 +36,7 @@ function valueOf(parameter, text) {
   return JSON.parse(text);
 }
 
-/** The values to send, and what is wrong with others, both by name. Fields that are left empty have
- * their default. */
+/** Returns the values to send and the errors, both by parameter name. Empty fields use their default. */
 export function valuesOf(parameters, texts) {
   const values = [], wrong = new Map();
   for (const [name, parameter] of Object.entries(parameters)) {
@@ -49,7 +48,7 @@ export function valuesOf(parameters, texts) {
     try {
       values.push([name, valueOf(parameter, text)]);
     } catch (error) {
-      wrong.set(name, `This is no JSON: ${error.message}`);
+      wrong.set(name, `This is not valid JSON: ${error.message}`);
       values.push([name, text]);
     }
   }
@@ -58,7 +57,7 @@ export function valuesOf(parameters, texts) {
 
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-/** For any POSIX shell. A key is never in it, but the variable that holds it. */
+/** Builds a curl command for a POSIX shell. It refers to $QUORATE_KEY and never contains the key itself. */
 export function curlLine(path, body, hasKey) {
   const key = hasKey ? ` -H "Authorization: Bearer $QUORATE_KEY"` : "";
   return `curl -sS ${quoted(window.location.origin + path)}${key} -H 'Content-Type: application/json' -d ${quoted(JSON.stringify(body))}`;

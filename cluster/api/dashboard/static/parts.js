@@ -1,4 +1,4 @@
-// What all screens are made of.
+// Routing and the components that all screens share.
 import { useEffect, useRef, useState } from "./hooks.js";
 import { change } from "./api.js";
 import { ago, moment, pretty } from "./format.js";
@@ -17,13 +17,13 @@ export function link(screen, fields = {}) {
   return `#${screen}${given.length ? `?${new URLSearchParams(given)}` : ""}`;
 }
 
-/** Goes to an address at once: the browser tells of it only after the keys that were pressed meanwhile. */
+/** Navigates immediately. The browser's own event would only arrive after pending keystrokes. */
 export function visit(target) {
   window.location.hash = target;
   window.dispatchEvent(new Event("hashchange"));
 }
 
-/** Changes fields of the address; `isNew` false leaves no step to go back to. */
+/** Changes fields of the URL. With `isNew` false, no history entry is added. */
 export function go(changes, isNew = true) {
   const { screen, fields } = place();
   const target = link(screen, { ...fields, ...changes });
@@ -37,8 +37,8 @@ export const Time = ({ at }) =>
   at ? html`<time datetime=${at} title=${moment(at)}>${ago(at)}</time>` : html`<span class="soft">–</span>`;
 
 const WORDS = {
-  scheduled: "scheduled", retrying: "retries", no_worker: "no worker",
-  queue_limit: "at its limit", task_limit: "at its limit", tenant_limit: "its tenant is at its limit", dependencies: "waits for others", waiting: "waits",
+  scheduled: "scheduled", retrying: "retrying", no_worker: "no worker",
+  queue_limit: "queue limit", task_limit: "task limit", tenant_limit: "tenant limit", dependencies: "waits for jobs", waiting: "waiting",
 };
 const BY_ITSELF = ["ready", "scheduled", "retrying", "queue_limit", "task_limit", "tenant_limit", "dependencies", "waiting"];
 
@@ -55,7 +55,7 @@ export function Copy({ text, what }) {
     try {
       await navigator.clipboard.writeText(text);
     } catch {
-      // Browsers keep the clipboard from pages without TLS, but not from a selection.
+      // Without TLS the clipboard API is unavailable, but copying a selection works.
       const area = document.createElement("textarea");
       area.value = text;
       document.body.append(area);
@@ -69,7 +69,7 @@ export function Copy({ text, what }) {
   return html`<button class="quiet" onClick=${copy} title=${`Copy ${what}`}>${isDone ? "Copied" : "Copy"}</button>`;
 }
 
-/** Text as a file. It is made here, so no browser ever shows it as a page. */
+/** A link that downloads text as a file. The file is created locally, so the browser never renders it as a page. */
 export function Download({ text, name }) {
   const save = (event) => {
     const url = URL.createObjectURL(new Blob([text], { type: "text/plain" }));
@@ -79,7 +79,7 @@ export function Download({ text, name }) {
   return html`<a class="quiet" href="#" download=${name} onClick=${save}>Download</a>`;
 }
 
-/** A JSON value as text, with buttons to take it along. */
+/** Shows a JSON value with buttons to copy and download it. */
 export function Json({ title, value, file }) {
   const text = pretty(value);
   return html`<section class="block">
@@ -96,16 +96,16 @@ export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 export function Trouble({ error }) {
   if (!error) return null;
   const isOld = error.status === 503 || error.status === 0;
-  return html`<p class="trouble" role="alert">${error.message}${isOld && ". What you see is the last that was known."}</p>`;
+  return html`<p class="trouble" role="alert">${error.message}${isOld && ". The data shown may be out of date."}</p>`;
 }
 
-/** What there is to say while nothing has come, came or is there. */
+/** Renders a poll's loading, error or empty state, and otherwise its children. */
 export function Given({ poll, empty, children }) {
   const { data, error } = poll;
   if (!data) return error ? html`<${Trouble} error=${error} />` : html`<p class="empty">…</p>`;
   const isEmpty = empty && Array.isArray(data.items) && !data.items.length;
   return html`<${Trouble} error=${error} />
-    ${data.isIncomplete && html`<p class="soft">Some finished jobs are missing here: this node is still fetching them from the others.</p>`}${isEmpty ? html`<${Empty}>${empty}<//>` : children}`;
+    ${data.isIncomplete && html`<p class="soft">Some finished jobs are missing here: this node is still fetching them from the other nodes.</p>`}${isEmpty ? html`<${Empty}>${empty}<//>` : children}`;
 }
 
 /** Arrow keys walk along the rows of a table, Enter opens one. */
@@ -121,8 +121,8 @@ export function onRowKey(event) {
 
 // -- dialogs -----------------------------------------------------------------------------------
 
-/** Asks before something is done. `act(report)` does it; what it throws is shown in place. Returns it
- * true, the question stays open. */
+/** A confirmation dialog. `act(report)` performs the action, and its errors are shown in the dialog. If it returns
+ * true, the dialog stays open. */
 export function Dialog({ title, verb, isBad, act, close, isReady = true, children }) {
   const dialog = useRef(null);
   const [state, set] = useState({ isBusy: false, error: null, told: "" });
@@ -153,7 +153,7 @@ export function Dialog({ title, verb, isBad, act, close, isReady = true, childre
   </dialog>`;
 }
 
-/** A field of a question, which changes `fields[name]`. */
+/** A labelled input that is bound to `fields[name]`. */
 export const Line = ({ title, name, fields, set, ...more }) => html`<label class="line">${title}
   <input name=${name} value=${fields[name]} onInput=${(event) => set({ ...fields, [name]: event.target.value })} ...${more} /></label>`;
 
@@ -165,8 +165,8 @@ export function Pause({ name, path, close, children }) {
   const [fields, set] = useState({ note: "" });
   const act = () => change("POST", `${path}/pause`, fields.note ? fields : {});
   return html`<${Dialog} title=${`Pause ${name}?`} verb="Pause" act=${act} close=${close}>
-    <p>${children || "Its jobs are accepted and wait. What runs goes on."}</p>
-    <${Line} title="Why" name="note" maxlength="500" fields=${fields} set=${set} /><//>`;
+    <p>${children || "New jobs are still accepted, but do not start. Running jobs continue."}</p>
+    <${Line} title="Reason" name="note" maxlength="500" fields=${fields} set=${set} /><//>`;
 }
 
 /** A panel beside the list; Escape closes it. */

@@ -1,4 +1,4 @@
-// What functions ask people, and the forms to answer with.
+// The Questions screen: questions that durable functions ask people, and the forms to answer them.
 import { useRef, useState } from "./hooks.js";
 import { change } from "./api.js";
 import { Deadline, Form, answerIn, placed } from "./form.js";
@@ -20,7 +20,7 @@ function Answer({ question, close }) {
     <div ref=${box}><${Form} schema=${question.schema} /></div><//>`;
 }
 
-/** Those of one job, above what else is known of it. */
+/** Shows one job's open questions in its panel. */
 export function Asked({ jobId }) {
   const [question, open] = useState(null);
   const { data } = usePoll(`/v1/questions?job_id=${jobId}`, 2000);
@@ -34,9 +34,9 @@ export function Questions({ fields }) {
   const cursor = fields.after || "";
   const poll = usePoll(`/v1/questions?limit=50${cursor && `&cursor=${encodeURIComponent(cursor)}`}`, 2000);
   return html`
-    <${Given} poll=${poll} empty="Nothing is asked now. Functions ask with ctx.ask.">
+    <${Given} poll=${poll} empty="There are no open questions. Durable functions ask questions with ctx.ask.">
       <table class="list">
-        <thead><tr><th>Question</th><th class="wide">Told</th><th>Asked</th><th class="wide">Until</th><th /></tr></thead>
+        <thead><tr><th>Question</th><th class="wide">Sent to</th><th>Asked</th><th class="wide">Deadline</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id}>
           <td class="text main">${each.text} <a class="soft" href=${link("questions", { ...fields, job: each.job_id })}>job ${each.job_id}</a></td>
           <td class="text wide">${each.to || html`<span class="soft">nobody</span>`}</td>

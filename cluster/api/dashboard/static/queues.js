@@ -1,4 +1,4 @@
-// What waits where, for how long, and what holds it.
+// The Queues screen: the backlog, limits and pauses of each queue.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { Spark } from "./chart.js";
@@ -10,14 +10,14 @@ import { Limits as Others } from "./limits.js";
 import { Dialog, Given, Pause, Time, go, link } from "./parts.js";
 
 const pathOf = (queue) => `/v1/queues/${encodeURIComponent(queue.name)}`;
-const EVERY = "*"; // pausing it pauses all
+const EVERY = "*"; // Pausing this name pauses all queues.
 const nameOf = (queue) => (queue.name === EVERY ? "everything" : queue.name);
 const waiting = (queue) => queue.scheduled + queue.ready + queue.retrying;
 
 const LIMITS = [
-  ["concurrency", "Jobs at a time", "number", "no limit"],
-  ["rate", "Starts", "text", "no limit; 100/s, 6000/m"],
-  ["jobs_max", "Waiting jobs", "number", "no limit; then new ones are refused"],
+  ["concurrency", "Concurrent jobs", "number", "no limit"],
+  ["rate", "Rate limit", "text", "no limit; 100/s, 6000/m"],
+  ["jobs_max", "Max. waiting jobs", "number", "no limit; a full queue refuses jobs"],
 ];
 
 function Limits({ queue, close }) {
@@ -43,7 +43,7 @@ function Purge({ queue, close }) {
     }
   };
   return html`<${Dialog} title=${`Cancel ${jobs(total)} of ${queue.name}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act} close=${close}>
-    <p>All that wait are cancelled. What runs goes on.</p><//>`;
+    <p>All waiting jobs of this queue are cancelled. Running jobs continue.</p><//>`;
 }
 
 function Row({ queue, line, open, poll }) {
@@ -72,9 +72,9 @@ export function Queues({ fields }) {
   const isAllPaused = poll.data?.items.some((queue) => queue.name === EVERY && queue.paused);
   const lines = usePoll("/v1/stats/series/queues", 10_000, "local").data?.queues || {};
   return html`
-    <${Given} poll=${poll} empty="No queue yet: a queue is there from its first job on.">
+    <${Given} poll=${poll} empty="No queues yet. A queue is created by its first job.">
       <table class="list">
-        <thead><tr><th>Queue</th><th class="right">Waiting</th><th class="wide">5 minutes</th><th class="right">Running</th>
+        <thead><tr><th>Queue</th><th class="right">Waiting</th><th class="wide">Last 5 minutes</th><th class="right">Running</th>
           <th class="right">Oldest</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((queue) => html`<${Row} key=${queue.name} queue=${queue} line=${lines[queue.name]} open=${open} poll=${poll} />`)}</tbody>
       </table><//>

@@ -1,4 +1,4 @@
-// What ended in a day, a week or a month: who fails, who is slow, who keeps the workers, what it cost.
+// The Report screen: failures, durations, worker time and cost of the jobs of a day, a week or a month.
 import { query, readLocal } from "./api.js";
 import { write } from "./filter.js";
 import { brief, count, duration, money } from "./format.js";
@@ -10,7 +10,7 @@ const BY = ["task", "queue", "tag", "tenant"];
 const SPANS = { day: "24 hours", week: "7 days", month: "30 days" };
 const ORDERS = { jobs: "Jobs", failed: "Failed", slowest: "Median", busy: "Worker time", cost: "Cost", waste: "Waste" };
 
-/** Fetched with the key of this tab, which a plain link would not show. */
+/** Downloads the CSV with fetch, because a plain link would not send this tab's API key. */
 async function save(asked) {
   const { text } = await readLocal(`/v1/stats/report.csv?${query({ ...asked, limit: 10_000 })}`, undefined, true);
   const link = document.createElement("a");
@@ -35,11 +35,11 @@ export function Report({ fields }) {
       <${Choice} name="span" value=${asked.span} options=${Object.entries(SPANS)} />
       <button onClick=${() => save(asked)}>CSV</button>
     </div>
-    <${Given} poll=${poll} empty="Nothing has ended in this time.">
+    <${Given} poll=${poll} empty="No job finished in this period.">
       <table class="list">
         <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}<th class="right wide">Success</th>
-          ${head("slowest")}<th class="right wide">95 %</th><th class="right wide">Waited</th>${head("busy")}
-          ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">A million jobs</th><th class="right wide">Saved</th>`}</tr></thead>
+          ${head("slowest")}<th class="right wide">p95</th><th class="right wide">Mean wait</th>${head("busy")}
+          ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Saved</th>`}</tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name}>
           <td class="text name">${each.name && asked.by !== "tenant" ? html`<a href=${link("jobs", { filter: write({ [asked.by === "task" ? "name" : asked.by]: each.name }) })}>${each.name}</a>` : each.name || html`<span class="soft">others</span>`}</td>
           <td class="right">${brief(each.completed + each.failed + each.cancelled + each.skipped)}</td>

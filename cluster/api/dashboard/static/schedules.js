@@ -1,4 +1,4 @@
-// What runs when, and how the last runs ended.
+// The Schedules screen: upcoming and recent runs of each schedule, and check-ins.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { write } from "./filter.js";
@@ -22,16 +22,16 @@ function Strip({ runs }) {
 
 function Coming({ id }) {
   const poll = usePoll(`${pathOf(id)}/next?${query({ count: 6, omitted: "true" })}`, 15_000);
-  return html`<section class="block"><header><h3>Next</h3></header><${Given} poll=${poll}>
+  return html`<section class="block"><header><h3>Next runs</h3></header><${Given} poll=${poll}>
     <ol class="coming">${poll.data?.next.map((each) => html`<li class=${each.runs ? "" : "out"}>
       <time title=${each.utc}>${dayTime(each.utc)}</time> <span class="soft">${each.runs ? "" : "left out: "}${each.note}</span></li>`)}</ol>
-    ${poll.data && !poll.data.next.length && html`<${Empty}>Nothing comes any more.<//>`}<//></section>`;
+    ${poll.data && !poll.data.next.length && html`<${Empty}>There are no further runs.<//>`}<//></section>`;
 }
 
 function Past({ id, recent }) {
   const { data } = usePoll(`${pathOf(id)}/timeline?limit=15`, 5000);
   const ends = Object.fromEntries(recent.map((run) => [run.job_id, run.outcome]));
-  return html`<section class="block"><header><h3>Lately</h3><${Strip} runs=${recent} /></header>
+  return html`<section class="block"><header><h3>Recent activity</h3><${Strip} runs=${recent} /></header>
     <ol class="timeline">${data?.events.map((event) => html`<li class=${ends[event.job_id] || event.kind}><${Time} at=${event.at} />
       <span>${event.job_id ? html`<button class="link" onClick=${() => go({ job: event.job_id })}>${event.text}</button> ${ends[event.job_id]}` : event.text}</span></li>`)}</ol></section>`;
 }
@@ -56,7 +56,7 @@ function Schedule({ id, close }) {
     <h2>${id}</h2>
     <p class="under">${schedule.explanation}</p>
     ${schedule.paused && html`<p class="why">Paused${schedule.note && `: ${schedule.note}`}</p>`}
-    ${schedule.ended_reason && html`<p class="why">It has ended: ${schedule.ended_reason.replaceAll("_", " ")}.</p>`}
+    ${schedule.ended_reason && html`<p class="why">This schedule has ended: ${schedule.ended_reason.replaceAll("_", " ")}.</p>`}
     <div class="buttons">
       <button class="main" onClick=${post("trigger")}>Run now</button>
       ${schedule.paused ? html`<button onClick=${post("resume")}>Resume</button>` : html`<button onClick=${() => setPausing(true)}>Pause…</button>`}
@@ -66,18 +66,18 @@ function Schedule({ id, close }) {
     <${Coming} id=${id} /><${Past} id=${id} recent=${schedule.recent} />
     <${Json} title="Payload" value=${schedule.payload} file=${`${id}-payload.json`} />
     ${isPausing && html`<${Pause} name=${id} path=${pathOf(id)} close=${() => setPausing(false)}>
-      Nothing is launched until it is resumed. Runs that are alive go on.<//>`}
+      No runs start until the schedule is resumed. Runs that have started continue.<//>`}
   <//>`;
 }
 
-/** What runs elsewhere and tells of itself; nothing where there is none. */
+/** Lists the check-ins of jobs that run outside Quorate. Hidden if there are none. */
 function Checkins() {
   const { data } = usePoll("/v1/checkins?limit=500", 5000);
   if (!data?.items.length) return null;
   const wrong = ["late", "failed", "overrunning"];
-  return html`<section class="block"><header><h3>Elsewhere</h3></header>
+  return html`<section class="block"><header><h3>Check-ins of external jobs</h3></header>
     <table class="list">
-      <thead><tr><th>Check-in</th><th class="wide">When</th><th>State</th><th class="right">Last heard of</th><th class="right">Expected</th></tr></thead>
+      <thead><tr><th>Check-in</th><th class="wide">When</th><th>State</th><th class="right">Last check-in</th><th class="right">Expected</th></tr></thead>
       <tbody>${data.items.map((each) => html`<tr key=${each.name} title=${each.message || each.note}>
         <td class="text name">${each.name}</td>
         <td class="text soft wide main">${each.schedule ? `${each.schedule} (${each.timezone})` : `every ${duration(each.every_seconds)}`}</td>

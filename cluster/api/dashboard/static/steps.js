@@ -1,4 +1,4 @@
-// What a job's function has behind it, what it waits for, and from which step it is to run again.
+// The steps of a durable function: finished steps, current waits, and re-running from a step.
 import { useEffect, useState } from "./hooks.js";
 import { change, now, query, read } from "./api.js";
 import { count, duration, moment, pointTime, pretty } from "./format.js";
@@ -13,7 +13,7 @@ const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(na
 const isOpen = (step) => step.status === "waiting" && step.kind !== "sleep";
 const pathOf = (id, fields) => `/v1/jobs/${id}/steps?${query(fields)}`;
 
-/** Only what is new is asked for: a function may have thousands of steps. */
+/** Polls only for new steps, because a function may have thousands. */
 function useSteps(id, isOver) {
   const [found, set] = useState(NONE);
   const after = found.ended.at(-1)?.number;
@@ -21,7 +21,7 @@ function useSteps(id, isOver) {
   useEffect(() => {
     if (!data) return;
     set((old) => {
-      if (old.ended.length && old.restarts !== data.restarts) return NONE; // some are done again
+      if (old.ended.length && old.restarts !== data.restarts) return NONE; // The job was restarted from an earlier step.
       const last = old.ended.at(-1)?.number || 0;
       const more = data.items.filter((step) => !isOpen(step) && step.number > last);
       return more.length ? { ended: [...old.ended, ...more], restarts: data.restarts } : old;
@@ -30,7 +30,7 @@ function useSteps(id, isOver) {
   return [found.ended, data?.items.filter(isOpen) || []];
 }
 
-/** One line for each name, with how often it was tried. */
+/** Merges the records of each step name into one line with the number of tries. */
 function byName(steps) {
   const lines = new Map();
   for (const step of steps) {
@@ -45,7 +45,7 @@ function byName(steps) {
   return [...lines.values()];
 }
 
-/** A dead letter lives again; of any other job there is a new one that begins with the same. */
+/** Re-runs a job from a step. A dead letter is retried, and any other job is cloned with its earlier steps. */
 function Again({ id, isDead, step, close }) {
   const [names, set] = useState(null);
   const [error, setError] = useState(null);
@@ -58,7 +58,7 @@ function Again({ id, isDead, step, close }) {
     if (!isDead) go({ job: job.id });
   };
   return html`<${Dialog} title=${`Run again from ${nameOf(step)}?`} verb="Run again" act=${act} close=${close} isReady=${names}>
-    <p>${error?.message || `${isDead ? "" : "A new job begins like this one. "}What had ended before this step began is kept. These are done again:`}</p>
+    <p>${error?.message || `${isDead ? "" : "This creates a copy of the job. "}Steps that finished before this step began keep their results. These steps run again:`}</p>
     <ul class="again">${names?.slice(0, SHOWN).map((name) => html`<li>${name}</li>`)}</ul>
     ${names?.length > SHOWN && html`<p class="soft">and ${count(names.length - SHOWN)} more</p>`}<//>`;
 }
@@ -76,11 +76,11 @@ function Line({ id, step, canRepeat, repeat }) {
   const how = [step.kind !== "step" && step.kind, step.event, step.tries > 1 && `${step.tries} tries`].filter(Boolean);
   return html`<tr><td class="text"><span class=${`status ${status}`}>${nameOf(step)}</span>
         ${how.length > 0 && html`<span class="soft"> · ${how.join(" · ")}</span>`}
-        ${status === "missed" && html`<span class="soft"> · nothing came in time</span>`}</td>
+        ${status === "missed" && html`<span class="soft"> · timed out</span>`}</td>
       <td class="soft">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
       <td>${isAsleep ? html`until <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
       <td class="right">${step.kind !== "sleep" && html`<button class="quiet" aria-expanded=${result !== undefined} onClick=${show}>Result</button>`}
-        ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Again…</button>`}</td></tr>
+        ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Re-run…</button>`}</td></tr>
     ${result !== undefined && html`<tr><td colspan="4" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
 }
 

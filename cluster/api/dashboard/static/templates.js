@@ -1,4 +1,4 @@
-// What jobs, schedules and workflows are made from: a form for each, and the way back to a version.
+// The Templates screen: a form to submit each template, and its versions with diff and rollback.
 import { useRef, useState } from "./hooks.js";
 import { change, query, shown } from "./api.js";
 import { count, inLine, jobs } from "./format.js";
@@ -16,7 +16,7 @@ const linkTo = (kind, made) => {
   return kind === "job" ? link("jobs", { job: made.id }) : link("workflows", { workflow: made.id });
 };
 
-/** The form, and the same as a line for the shell. */
+/** The form that submits a template, with the equivalent curl command. */
 function Use({ template }) {
   const { name, kind, parameters } = template;
   const [typed, type] = useState(new Map());
@@ -51,19 +51,19 @@ function Use({ template }) {
   const line = curlLine(`${pathOf(name)}/submit`, body, Boolean(shown().Authorization));
   return html`<form class="answer block" ref=${box} onSubmit=${submit} noValidate>
     <${Parameters} parameters=${parameters} texts=${texts} wrong=${state.wrong} set=${retype} />
-    <${Line} title=${html`${KEYS[kind]} <span class="soft">may be left out</span>`} name="/key" fields=${{ "/key": key.key }}
+    <${Line} title=${html`${KEYS[kind]} <span class="soft">optional</span>`} name="/key" fields=${{ "/key": key.key }}
       set=${(fields) => setKey({ key: fields["/key"] })} />
     <${Trouble} error=${state.error} />
     <div class="buttons"><button class="main" disabled=${state.isBusy}>${VERBS[kind]}</button>
-      ${state.made && html`<span role="status">Made <a href=${linkTo(kind, state.made)}>${kind} ${state.made.schedule_id || state.made.id}</a></span>`}</div>
-    <section class="block"><header><h3>In a shell</h3><${Copy} text=${line} what="the line" /></header><pre tabindex="0">${line}</pre></section>
+      ${state.made && html`<span role="status">Created <a href=${linkTo(kind, state.made)}>${kind} ${state.made.schedule_id || state.made.id}</a></span>`}</div>
+    <section class="block"><header><h3>curl command</h3><${Copy} text=${line} what="the command" /></header><pre tabindex="0">${line}</pre></section>
   </form>`;
 }
 
 const Check = ({ name, fields, set, children }) => html`<label><input type="checkbox" name=${name} checked=${fields[name]}
   onChange=${(event) => set({ ...fields, [name]: event.target.checked })} /> ${children}</label>`;
 
-/** Uses another version from now on. */
+/** The dialog that activates another version. */
 function Activate({ template, version, close, onDone }) {
   const [fields, set] = useState({ reason: "", pending: false, replay_failed: false });
   const act = async (report) => {
@@ -80,28 +80,28 @@ function Activate({ template, version, close, onDone }) {
     done.again = `quorate templates rollback ${template.name} ${version} --replay-failed`;
     onDone(fields.pending || fields.replay_failed ? done : null);
   };
-  return html`<${Dialog} title=${`Use version ${version} of ${template.name}?`} verb="Use it" act=${act} close=${close}>
-    <p>What is submitted from now on is made from it. What runs goes on.</p>
-    <${Line} title="Why" name="reason" maxlength="1000" fields=${fields} set=${set} />
+  return html`<${Dialog} title=${`Activate version ${version} of ${template.name}?`} verb="Activate this version" act=${act} close=${close}>
+    <p>New submissions will use this version. Running jobs keep their version.</p>
+    <${Line} title="Reason" name="reason" maxlength="1000" fields=${fields} set=${set} />
     ${template.kind !== "workflow" && html`
-      <${Check} name="pending" fields=${fields} set=${set}>Waiting jobs and schedules follow<//>
-      <${Check} name="replay_failed" fields=${fields} set=${set}>What has failed meanwhile runs again<//>`}<//>`;
+      <${Check} name="pending" fields=${fields} set=${set}>Also update waiting jobs and schedules<//>
+      <${Check} name="replay_failed" fields=${fields} set=${set}>Replay jobs that failed while another version was active<//>`}<//>`;
 }
 
 const Followed = ({ done }) => html`<div class="why" role="status">
-  <p>${jobs(done.jobs_changed)} and ${count(done.schedules_changed)} schedules follow; of the failed, ${jobs(done.jobs_replayed)} run again.</p>
-  ${done.jobs_running > 0 && html`<p>${jobs(done.jobs_running)} of other versions run, and go on with these. When they have ended, <code>${done.again}</code> runs again what has failed of them.</p>`}
-  ${done.left_count > 0 && html`<p>${count(done.left_count)} stay as they are:</p>
+  <p>Updated ${jobs(done.jobs_changed)} and ${count(done.schedules_changed)} schedules. Replayed ${jobs(done.jobs_replayed)}.</p>
+  ${done.jobs_running > 0 && html`<p>Still running with other versions: ${jobs(done.jobs_running)}. When they have finished, <code>${done.again}</code> replays those that failed.</p>`}
+  ${done.left_count > 0 && html`<p>${count(done.left_count)} could not be updated:</p>
     <ul class="again">${done.left.map((each) => html`<li>${each.kind} <a href=${linkTo(each.kind, { ...each, schedule_id: each.id })}>${each.id}</a> <span class="soft">${each.reason}</span></li>`)}</ul>`}</div>`;
 
 function Differences({ name, before, after }) {
   const poll = usePoll(`${pathOf(name)}/diff?${query({ before, after })}`, 0);
   return html`<${Given} poll=${poll}><ul>${poll.data?.changes.map((each) => html`<li key=${each.field}>${each.field.slice(1).replaceAll("/", " / ")}${" "}
       <del class="change">${inLine(each.before) || "–"}</del><ins class="change">${inLine(each.after) || "–"}</ins></li>`)}</ul>
-    ${poll.data && !poll.data.changes.length && html`<p class="empty">Nothing differs.</p>`}<//>`;
+    ${poll.data && !poll.data.changes.length && html`<p class="empty">The versions are identical.</p>`}<//>`;
 }
 
-/** Who used which version since when, and why; drafts are those that nobody did. */
+/** Lists the versions with who activated them, when and why. A draft has never been activated. */
 function Versions({ template }) {
   const { name, active_version: active } = template;
   const [chosen, choose] = useState(0);
@@ -115,12 +115,12 @@ function Versions({ template }) {
     <table class="plain">${data?.versions.map((each) => {
       const last = used.get(each.version);
       return html`<tr key=${each.version}>
-        <td><b>${each.version}</b> ${each.is_active && html`<span class="status completed">used</span>`}${!last && html`<span class="soft">draft</span>`}</td>
+        <td><b>${each.version}</b> ${each.is_active && html`<span class="status completed">active</span>`}${!last && html`<span class="soft">draft</span>`}</td>
         <td class="text"><${Time} at=${last?.at || each.created_at} /> ${last?.by || each.created_by} <span class="soft">${last?.reason}</span> ${each.tags.map((tag) => html`<span class="tag">${tag}</span>`)}</td>
         <td class="right buttons">${!each.is_active && html`
           ${active > 0 && html`<button aria-expanded=${chosen === each.version} onClick=${() => choose(chosen === each.version ? 0 : each.version)}>Compare</button>`}
-          <button onClick=${() => ask(each.version)}>Use…</button>`}</td></tr>
-        ${chosen === each.version && !each.is_active && html`<tr class="opened" key=${`${chosen} open`}><td colspan="3"><h3>From ${active}, which is used, to ${chosen}</h3>
+          <button onClick=${() => ask(each.version)}>Activate…</button>`}</td></tr>
+        ${chosen === each.version && !each.is_active && html`<tr class="opened" key=${`${chosen} open`}><td colspan="3"><h3>Changes from the active version ${active} to version ${chosen}</h3>
           <${Differences} key=${`${active} ${chosen}`} name=${name} before=${active} after=${chosen} /></td></tr>`}`;
     })}</table>
     ${asked > 0 && html`<${Activate} template=${template} version=${asked} close=${() => ask(0)} onDone=${tell} />`}</section>`;
@@ -138,7 +138,7 @@ function Template({ name, close }) {
     <p class="soft">${template.kind} · version ${template.version}${template.shared_by && ` · shared by ${owner(template.shared_by)}`}
       ${template.shared_with.length > 0 && ` · shared with ${template.shared_with.map((each) => (each === "*" ? "all tenants" : each)).join(", ")}`}</p>
     <${Trouble} error=${poll.error} />
-    ${template.active_version ? html`<${Use} template=${template} />` : html`<p class="why">There are drafts only: use one of them first.</p>`}
+    ${template.active_version ? html`<${Use} template=${template} />` : html`<p class="why">This template has only drafts. Activate one of them first.</p>`}
     ${!template.shared_by && html`<${Versions} template=${template} />`}
     <${Json} title="Definition" value=${template.definition} file=${`${name}.json`} />
   <//>`;
@@ -149,7 +149,7 @@ export function Templates({ fields }) {
   return html`
     <${Given} poll=${poll} empty="No template yet. Make one with quorate templates, or PUT /v1/templates/NAME.">
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th>Template</th><th class="wide">What for</th><th class="wide">Parameters</th><th>Makes</th><th class="right">Version</th></tr></thead>
+        <thead><tr><th>Template</th><th class="wide">Description</th><th class="wide">Parameters</th><th>Creates</th><th class="right">Version</th></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name} tabindex="0" onClick=${() => go({ template: each.name })}>
           <td class="text name">${each.name} ${each.shared_by && html`<span class="soft">shared by ${owner(each.shared_by)}</span>`}</td>
           <td class="text wide">${each.description}</td>

@@ -1,4 +1,4 @@
-// What was done to many things within the last hour, and the way back.
+// Lists the bulk operations of the last hour, with buttons to undo them.
 import { useState } from "./hooks.js";
 import { change } from "./api.js";
 import { count, jobs } from "./format.js";
@@ -10,7 +10,7 @@ const SHOWN = 3;
 const things = (entry, number) => (entry.action === "delete schedule" ? "the schedule" : jobs(number));
 const left = (entry) => entry.jobs - entry.undone - entry.lost - entry.left;
 
-/** Names those that stay as they are: the question is then still open, to be read. */
+/** The undo dialog. If some jobs cannot be restored, it stays open and lists them. */
 function Question({ entry, close }) {
   const [stays, setStays] = useState(null);
   const act = async (report) => {
@@ -23,10 +23,10 @@ function Question({ entry, close }) {
       return true;
     }
   };
-  return html`<${Dialog} title=${`Undo “${entry.action}”?`} verb=${`Bring back ${things(entry, left(entry))}`} act=${act} close=${close}>
-    <p>They are as before, but for those that somebody has changed since. What followed is cancelled if it has not begun.</p>
-    ${entry.lost > 0 && html`<p>${jobs(entry.lost)} cannot be brought back: there was no room to keep them.</p>`}
-    ${stays && html`<p class="trouble" role="alert">${jobs(stays.left_count)} stay as they are:</p>
+  return html`<${Dialog} title=${`Undo “${entry.action}”?`} verb=${`Restore ${things(entry, left(entry))}`} act=${act} close=${close}>
+    <p>Everything is restored unless it has been changed since. Follow-up jobs that the operation triggered are cancelled unless they have started.</p>
+    ${entry.lost > 0 && html`<p>${jobs(entry.lost)} cannot be restored, because the undo log was full.</p>`}
+    ${stays && html`<p class="trouble" role="alert">${jobs(stays.left_count)} could not be restored:</p>
       <ul>${stays.left.slice(0, 20).map((job) => html`<li key=${job.id}>${job.id}: ${job.detail}</li>`)}</ul>`}<//>`;
 }
 

@@ -1,4 +1,4 @@
-// Workflows as graphs that move: what is over, what runs, what waits for what.
+// The Workflows screen: a list of workflows, and a live graph of each workflow's steps.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { write } from "./filter.js";
@@ -9,7 +9,7 @@ import { Dialog, Drawer, Given, Json, Line, Time, Trouble, go, link, onRowKey } 
 
 const pathOf = (id) => `/v1/workflows/${encodeURIComponent(id)}`;
 const ORDER = ["completed", "running", "failed", "cancelled", "skipped", "waiting"];
-const WIDTH = Math.min(570, window.innerWidth - 32); // on a phone fewer are abreast, so that all can be read
+const WIDTH = Math.min(570, window.innerWidth - 32); // A phone shows fewer steps per row, so they stay readable.
 const [ROW, BOX, GAP, LANE, ABREAST] = [68, 40, 10, 14, Math.floor(WIDTH / 110)];
 
 function Progress({ steps }) {
@@ -23,8 +23,8 @@ function Progress({ steps }) {
     })}</svg>`;
 }
 
-/** Steps in rows: each stands below all that it waits for. Where that is further up, a lane beside the
- * steps between leads there: `lanes[id]` has those that lead away from a step. */
+/** Lays the steps out in rows, each below all its dependencies. An edge that skips rows runs through a lane beside
+ * them. `lanes[id]` holds the lanes of the edges that leave a step. */
 function placed(steps) {
   const depth = {};
   const rows = [];
@@ -38,7 +38,7 @@ function placed(steps) {
   const [places, lanes] = [{}, {}];
   let y = 0;
   rows.forEach((row, at) => {
-    // A long row takes several lines, which no lane can pass.
+    // A long row wraps onto several lines, and gets no lanes.
     const passing = row.length > ABREAST ? [] : steps.filter((step) => depth[step.id] < at && last[step.id] > at);
     for (let from = 0; from < row.length; from += ABREAST) {
       const abreast = row.slice(from, from + ABREAST);
@@ -80,7 +80,7 @@ function edgePath(from, to, lanes) {
 
 const ENDS = { failure: " fails", ended: " ends" };
 
-/** What a step waits for, in words. */
+/** Describes a dependency in words. */
 const condition = ({ step, on, when }) =>
   `${step}${ENDS[on] || ""}${when ? ` returns ${when.pointer}${when.pointer && " "}${when.op} ${JSON.stringify(when.value)}` : ""}`;
 
@@ -122,7 +122,7 @@ function Graph({ workflow, open }) {
 
 const AWAITED = "waits for event ";
 
-/** What a step returns that waits for it. */
+/** The dialog that sends an event. Its payload becomes the output of the steps that wait for it. */
 function SendEvent({ name = "", close }) {
   const [given, set] = useState({ name, payload: "" });
   const [sent, tell] = useState("");
@@ -131,15 +131,15 @@ function SendEvent({ name = "", close }) {
     try {
       if (given.payload.trim()) payload = JSON.parse(given.payload);
     } catch (error) {
-      throw new Error(`The payload is no JSON: ${error.message}`);
+      throw new Error(`The payload is not valid JSON: ${error.message}`);
     }
     const { delivered } = await change("POST", `/v1/events/${encodeURIComponent(given.name)}`, { payload });
-    if (!delivered) tell("No step waits for it now. It is kept for a day.");
+    if (!delivered) tell("No step is waiting for this event. The event is kept for a day.");
     return !delivered;
   };
   return html`<${Dialog} title="Send an event" verb="Send" act=${act} close=${close} isReady=${Boolean(given.name)}>
     <${Line} title="Name" name="name" fields=${given} set=${set} />
-    <label>Payload <span class="soft">JSON, or nothing</span>
+    <label>Payload <span class="soft">JSON, optional</span>
       <textarea name="payload" rows="4" spellcheck="false" value=${given.payload} onInput=${(event) => set({ ...given, payload: event.target.value })} /></label>
     ${sent && html`<p role="status">${sent}</p>`}<//>`;
 }
@@ -158,10 +158,10 @@ function Workflow({ id, close }) {
   const awaited = workflow.steps.filter((each) => each.reason?.startsWith(AWAITED)).map((each) => each.reason.slice(AWAITED.length));
   return html`<${Drawer} title=${workflow.name} close=${close}>
     <h2>${workflow.name}</h2>
-    <p class="under"><span class=${`status ${workflow.status}`}>${workflow.status}</span> workflow ${workflow.id} · begun <${Time} at=${workflow.created_at} />
+    <p class="under"><span class=${`status ${workflow.status}`}>${workflow.status}</span> workflow ${workflow.id} · started <${Time} at=${workflow.created_at} />
       ${isOver && ` · took ${duration(between(workflow.created_at, workflow.finished_at))}`}</p>
     <div class="buttons">
-      ${isOver && workflow.status !== "completed" && html`<button class="main" onClick=${post("retry")}>Run again what failed</button>`}
+      ${isOver && workflow.status !== "completed" && html`<button class="main" onClick=${post("retry")}>Retry failed steps</button>`}
       ${[...new Set(awaited)].map((name) => html`<button class="main" onClick=${() => setEvent(name)}>Send event ${name}…</button>`)}
       ${workflow.status === "running" && html`<button onClick=${post("pause")}>Pause</button>`}
       ${workflow.status === "paused" && html`<button onClick=${post("resume")}>Resume</button>`}
@@ -178,8 +178,8 @@ function Workflow({ id, close }) {
       ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
       ${step.output != null && html`<${Json} title="Output" value=${step.output} file=${`workflow-${id}-${step.id}.json`} />`}</section>`}
     ${event && html`<${SendEvent} name=${event} close=${() => setEvent("")} />`}
-    ${isCancelling && html`<${Dialog} title="Cancel this workflow?" verb="Cancel it" isBad close=${() => setCancelling(false)}
-      act=${() => change("POST", `${pathOf(id)}/cancel`, {})}><p>Its jobs are stopped. What completed and can be undone is undone.</p><//>`}
+    ${isCancelling && html`<${Dialog} title="Cancel this workflow?" verb="Cancel workflow" isBad close=${() => setCancelling(false)}
+      act=${() => change("POST", `${pathOf(id)}/cancel`, {})}><p>Its jobs are stopped. Completed steps that have an undo job are undone.</p><//>`}
   <//>`;
 }
 
@@ -189,7 +189,7 @@ export function Workflows({ fields }) {
   return html`
     <${Given} poll=${poll} empty="No workflow yet. Make one with app.workflow(...) or POST /v1/workflows.">
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th>Status</th><th>Workflow</th><th>Steps</th><th class="right wide">Took</th><th class="right">Begun</th></tr></thead>
+        <thead><tr><th>Status</th><th>Workflow</th><th>Steps</th><th class="right wide">Duration</th><th class="right">Started</th></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id} tabindex="0" onClick=${() => go({ workflow: each.id })}>
           <td><span class=${`status ${each.status}`}>${each.status}</span></td>
           <td class="text main">${each.name} <span class="soft">${each.reason || each.key}</span></td>
