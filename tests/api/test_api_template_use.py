@@ -98,7 +98,8 @@ async def test_the_old_version_starts_no_more_while_thousands_follow(
     [
         (
             {"job": {"name": "t", "payload": 1}, "parameters": PARAMETERS},
-            "day: template:report@2 did not put this parameter into the job, so its value is not known",
+            "day: template:report@2 did not put this parameter into the job, so its value is "
+            "not known",
         ),
         ({"job": {"name": "t"}}, "this parameter is required"),
         (

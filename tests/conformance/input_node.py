@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 from api_fakes import FakeNode
 
-from cluster.api.access.issuers import Issuers, Told
+from cluster.api.access.issuers import IssuerMetadata, Issuers
 from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.http.acceptor import Acceptor
 
@@ -134,8 +134,8 @@ def cut_off_network(patch: pytest.MonkeyPatch) -> None:
     def refuse(*arguments: Any, **options: Any) -> Any:
         raise OSError("this test has no network")
 
-    async def describe(self: Issuers, sign_on: Any) -> Told:
-        return Told(sign_on.issuer, sign_on.issuer, sign_on.issuer, sign_on.issuer)
+    async def describe(self: Issuers, sign_on: Any) -> IssuerMetadata:
+        return IssuerMetadata(sign_on.issuer, sign_on.issuer, sign_on.issuer, sign_on.issuer)
 
     patch.setattr(Issuers, "told", describe)  # Otherwise no sign-on could be stored.
     patch.setattr(socket, "getaddrinfo", refuse)

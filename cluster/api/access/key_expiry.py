@@ -13,7 +13,7 @@ from cluster.api.access.principals import Keyring
 from cluster.api.access.rights import Need
 from cluster.api.routing import Endpoint
 
-POLL_S = 0.5
+LOOK_S = 0.5
 
 
 def may_stay_long(endpoint: Endpoint) -> bool:
@@ -35,11 +35,11 @@ def ended_with_key(
         nonlocal timer
         who = keyring.find(credential) if credential else keyring.guest()
         if who is not None and who.may(need):
-            timer = loop.call_later(POLL_S, check_key)
+            timer = loop.call_later(LOOK_S, check_key)
         elif request.transport is not None:
             request.transport.close()
 
-    timer = loop.call_later(POLL_S, check_key)
+    timer = loop.call_later(LOOK_S, check_key)
     try:
         yield
     finally:

@@ -177,7 +177,7 @@ async def test_what_runs_and_what_is_sent_has_quotas_as_well(tenants: Tenants) -
     assert why["detail"] == "1 jobs of tenant red run, and the limit is 1"
     assert (await tenants.get("cluster", "/v1/tenants/red"))["running"] == 1
     much = await tenants("red", "POST", "/v1/jobs", {"name": "t", "payload": "x" * 99})
-    assert "quota bytes_per_minute of red is 99, and 53 were sent" in much.json["detail"]
+    assert "quota bytes_per_minute of red is 99, and 53 bytes were sent" in much.json["detail"]
     await tenants("cluster", "PUT", "/v1/tenants/red", {})
     assert [str(job.job_id) for job in await worker.take()] == [ids["red", "web"]]
 

@@ -54,7 +54,10 @@ def installing(node):
     ("trouble", "why"),
     [
         (lambda node: node.raft.follow(None, None), "leader_known: no leader is known here"),
-        (elected_with_an_open_question, "epoch_open: elected, and waits for a majority to hold"),
+        (
+            elected_with_an_open_question,
+            "epoch_open: this node was elected, and waits for a majority to hold",
+        ),
         (
             with_a_clock_nobody_vouches_for,
             "epoch_open: this node was elected, and waits for a majority to confirm its clock",

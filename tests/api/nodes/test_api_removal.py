@@ -53,7 +53,7 @@ async def test_a_member_that_alone_has_finished_jobs_stays(heir: tuple[Api, Api]
     assert (answer.status, answer.code) == (409, "history_at_risk")
     index = old.node.raft.applied_index
     assert answer.json["entries_at_risk"] == index
-    assert f"only a has what log entries 1 to {index} finished" in answer.json["detail"]
+    assert f"only a has the jobs that log entries 1 to {index} finished" in answer.json["detail"]
     assert answer.headers["Retry-After"] == "1"
     assert new.node.raft.members == {"a": "voter"}
 
