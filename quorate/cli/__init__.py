@@ -1,7 +1,12 @@
-"""The `quorate` command: one file per noun, loaded lazily enough to start fast.
+"""The `quorate` command line.
 
-Exit codes: 0 done, 1 it failed, 2 wrong usage, 130 interrupted. Errors are one line on stderr,
-never a traceback.
+`command_line.py` has the table of commands. Each resource type (jobs, queues, ...) has its own
+module, which is imported only when its command runs, so that startup stays fast. `options.py`
+declares flags and their environment variables. `output.py` prints text for terminals and JSON lines
+for programs.
+
+Exit codes: 0 success, 1 failure, 2 wrong usage, 130 interrupted. An expected error is printed as
+one line on stderr, without a traceback.
 """
 
 from __future__ import annotations
@@ -13,9 +18,10 @@ if TYPE_CHECKING:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs one command line; the exit code."""
+    """Runs one command line and returns its exit code."""
     try:
-        from .command_line import run  # most of the start: Ctrl-C must already be caught here
+        # This import takes most of the startup time, so Ctrl-C must be caught here too.
+        from .command_line import run
 
         return run(argv)
     except KeyboardInterrupt:

@@ -1,4 +1,4 @@
-"""`quorate alerts ...` and `quorate channels ...`: what shall not be, and who is told."""
+"""`quorate alerts` and `quorate channels`: manage alerts and their notification channels."""
 
 from __future__ import annotations
 
@@ -22,51 +22,91 @@ CHANNEL_COLUMNS = ("name", "kind", "server", "signed", "receivers", "state", "er
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    add_list(verbs, "alerts", COLUMNS, "list the alerts, and how many incidents each has now")
-    ask(verbs, "incidents", run_incidents, "list what has happened, newest first")
-    store = ask(verbs, "set", run_set, "create an alert, or set all of it")
+    """Adds the subcommands to the parser."""
+    add_list(verbs, "alerts", COLUMNS, "list the alerts and the number of open incidents of each")
+    ask(verbs, "incidents", run_incidents, "list incidents, newest first")
+    store = ask(verbs, "set", run_set, "create or replace an alert")
     store.add_argument("name")
     store.add_argument("watch", choices=WATCHED)
-    store.add_argument("limit", type=_limit, help="reached, it fires: 3, 0.05, 5%%, 10min")
+    store.add_argument(
+        "limit",
+        type=_limit,
+        help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min",
+    )
     for scope in ("queue", "task", "schedule", "checkin"):
-        option(store, f"--{scope}", scope="alert", help=f"of this {scope}; * for each by itself")
-    option(store, "--notify", scope="alert", action="append", help="a channel; may be repeated")
-    option(store, "--window", scope="alert", type=seconds, help="of failure_rate (10min)")
+        option(
+            store,
+            f"--{scope}",
+            scope="alert",
+            help=f"watch only this {scope}; * watches each one separately",
+        )
     option(
-        store, "--for", scope="alert", type=seconds, default=0, help="so long it has to last (0)"
+        store,
+        "--notify",
+        scope="alert",
+        action="append",
+        help="a channel to notify; may be repeated",
+    )
+    option(
+        store,
+        "--window",
+        scope="alert",
+        type=seconds,
+        help="the period over which failure_rate is measured (10min)",
+    )
+    option(
+        store,
+        "--for",
+        scope="alert",
+        type=seconds,
+        default=0,
+        help="fire only after the condition has lasted this long (0)",
     )
     option(
         store, "--quiet", scope="alert", type=seconds, default=300,
-        help="it is over when it has been away for so long (5min)",
+        help="resolve the incident after the condition has been absent this long (5min)",
     )  # fmt: skip
-    option(store, "--note", scope="alert", default="", help="stands in every message: what to do")
+    option(
+        store,
+        "--note",
+        scope="alert",
+        default="",
+        help="text to include in every notification, such as what to do",
+    )
     add_delete(verbs, "alerts", "delete an alert")
 
 
 def add_channels(verbs: Commands) -> None:
-    """Declares the verbs of `channels`."""
+    """Adds the subcommands of `quorate channels`."""
     add_list(verbs, "channels", CHANNEL_COLUMNS, "list the channels; their addresses are not shown")
-    store = leaf(verbs, "set", run_set_channel, "create a channel, or set all of it")
-    test = leaf(verbs, "test", run_test, "send a message to see whether it arrives")
+    store = leaf(verbs, "set", run_set_channel, "create or replace a channel")
+    test = leaf(verbs, "test", run_test, "send a test notification")
     add_delete(verbs, "channels", "delete a channel that no alert uses")
     for parser in (store, test):
         parser.add_argument("name")
     store.add_argument("kind", choices=get_args(Kind))
     option(
         store, "--url", scope="channel",
-        help="where messages go, secret://NAME, or - to read it from standard input",
+        help=("the URL to send notifications to, secret://NAME, or - to read it from standard "
+        "input"),
     )  # fmt: skip
     option(
         store, "--secret", scope="channel",
-        help="signs webhooks; the routing key of pagerduty; secret://NAME or - as for --url",
+        help=("the signing secret of a webhook, or the routing key of pagerduty; accepts "
+        "secret://NAME and - like --url"),
     )  # fmt: skip
-    option(store, "--from", scope="channel", help="of email: the sender's address")
-    option(store, "--to", scope="channel", action="append", help="of email; may be repeated")
+    option(store, "--from", scope="channel", help="for email: the sender's address")
+    option(
+        store,
+        "--to",
+        scope="channel",
+        action="append",
+        help="for email: a recipient's address; may be repeated",
+    )
 
 
 def _limit(text: str) -> float:
-    """A number, a part in percent, or a duration."""
+    """Parses a threshold: a number, a percentage or a duration."""
     try:
         return float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
     except ValueError:
@@ -74,23 +114,23 @@ def _limit(text: str) -> float:
 
 
 async def run_incidents(client: Client, args: Namespace) -> Shown:
-    """quorate alerts incidents"""
+    """Runs `quorate alerts incidents`."""
     return rows([view async for view in client.alerts.incidents()], INCIDENT_COLUMNS)
 
 
 async def run_set(client: Client, args: Namespace) -> Shown:
-    """quorate alerts set"""
+    """Runs `quorate alerts set`."""
     view = await client.alerts.set(
         args.name, args.watch, args.limit, queue=args.queue, task=args.task,
         schedule=args.schedule, notify=args.notify or (), window=args.window,
         lasting=getattr(args, "for"), quiet=args.quiet, note=args.note, checkin=args.checkin,
     )  # fmt: skip
-    told = ", ".join(view.notify) or "nobody, as no --notify names a channel"
-    return done(f"{view.name} is watched, and tells {told}", {"name": view.name})
+    recipients = ", ".join(view.notify) or "nobody, because no --notify was given"
+    return done(f"alert {view.name} is stored and notifies {recipients}", {"name": view.name})
 
 
 def run_set_channel(args: Namespace) -> int:
-    """quorate channels set"""
+    """Runs `quorate channels set`."""
     if args.url == args.secret == "-":
         raise UsageError("only one of --url and --secret can be read from standard input")
     url, secret = _read(args.url), _read(args.secret)
@@ -101,7 +141,7 @@ def run_set_channel(args: Namespace) -> int:
             args.name, args.kind, url=url, secret=secret, sender=sender, receivers=args.to
         ),
     )
-    text = f"channel {args.name} is stored: quorate channels test {args.name}"
+    text = f"channel {args.name} is stored; test it with: quorate channels test {args.name}"
     print_done(args, text, {"name": args.name})
     return 0
 
@@ -111,7 +151,7 @@ def _read(text: str | None) -> str | None:
 
 
 def run_test(args: Namespace) -> int:
-    """quorate channels test"""
+    """Runs `quorate channels test`."""
     view = with_client(args, lambda client: client.channels.test(args.name))
     if not view.delivered:
         complain(f"not delivered: {view.detail}")

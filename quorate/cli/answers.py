@@ -1,8 +1,10 @@
-"""Commands that ask the cluster and show its answer: what each of them does is one async function.
+"""Helpers for commands that send a request to the cluster and print the response.
 
-async def run_resize(client: Client, args: Namespace) -> Shown:
-    view = await client.locks.resize(args.name, args.size)
-    return done(f"lock {args.name} has {view.size} places", view)
+Such a command is one async function, which returns a `Shown`: a callable that prints the result.
+
+    async def run_resize(client: Client, args: Namespace) -> Shown:
+        view = await client.locks.resize(args.name, args.size)
+        return done(f"lock {args.name} has size {view.size}", view)
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ Work = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Shown]]
 
 
 def ask(commands: Commands, name: str, work: Work, help: str) -> argparse.ArgumentParser:
-    """Declares a command that does `work` with a client. What reads standard input does so before:
-    Ctrl-C would only cancel the work, and not end the reading."""
+    """Adds a subcommand that runs `work` with a client. A command that reads standard input must
+    use `leaf` and read first: Ctrl-C would cancel `work` without interrupting the read."""
 
     def run(args: argparse.Namespace) -> None:
         show = with_client(args, lambda client: work(client, args))
@@ -33,22 +35,22 @@ def ask(commands: Commands, name: str, work: Work, help: str) -> argparse.Argume
 
 
 def rows(found: Iterable[Any], columns: Sequence[str]) -> Shown:
-    """A table, or a JSON line for each."""
+    """Returns a printer that shows the items as a table, or as one JSON line each."""
     return lambda args: print_rows(args, plain(found), columns)
 
 
 def item(view: Any) -> Shown:
-    """All that is known of one thing."""
+    """Returns a printer that shows all fields of one object."""
     return lambda args: print_item(args, plain(view))
 
 
 def done(text: str, data: Any) -> Shown:
-    """A sentence for people, `data` for programs."""
+    """Returns a printer that shows `text`, or `data` in JSON mode."""
     return lambda args: print_done(args, text, plain(data))
 
 
 def plain(found: Any) -> Any:
-    """Structs as dicts."""
+    """Converts Structs to dicts, recursively."""
     import msgspec
 
     return msgspec.to_builtins(found)

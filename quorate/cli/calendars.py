@@ -1,4 +1,4 @@
-"""`quorate calendars ...`: named days that schedules look at."""
+"""`quorate calendars`: manage named sets of dates, such as holidays, for use in schedules."""
 
 from __future__ import annotations
 
@@ -23,53 +23,77 @@ DAY = ("date", "label")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     add_list(verbs, "calendars", COLUMNS, "list calendars")
-    show = ask(verbs, "show", run_show, "a calendar's days, and the schedules that name it")
+    show = ask(verbs, "show", run_show, "show a calendar's days and the schedules that use it")
     create = ask(verbs, "create", run_create, "create a calendar from dates")
-    more = ask(verbs, "add", run_add, "add days, or give days another label")
+    more = ask(verbs, "add", run_add, "add days, or change their labels")
     less = ask(verbs, "remove", run_remove, "remove days")
     taken = leaf(
-        verbs, "import", run_import, "take holidays into a calendar: a file's, or public ones"
+        verbs, "import", run_import, "import holidays from a file, a country or a stock exchange"
     )
-    delete = ask(verbs, "delete", run_delete, "delete a calendar that no schedule names")
+    delete = ask(verbs, "delete", run_delete, "delete a calendar that no schedule uses")
     for parser in (show, create, more, less, taken, delete):
         parser.add_argument("name")
     for parser in (create, more):
         parser.add_argument("days", nargs="*", metavar="DATE[=LABEL]", help="2026-12-25=Christmas")
     less.add_argument("days", nargs="+", metavar="DATE")
-    option(create, "--description", scope="calendar", default="", help="what it is for")
+    option(
+        create, "--description", scope="calendar", default="", help="a description of the calendar"
+    )
     taken.add_argument(
         "file", nargs="?", metavar="FILE", help="ICS, CSV or a saved mail (.eml); -: standard input"
     )
-    option(taken, "--country", scope="calendar", help="ISO code, e.g. DE")
-    option(taken, "--subdivision", scope="calendar", help="a part of the country, e.g. BY")
-    option(taken, "--exchange", scope="calendar", help="of an exchange instead, e.g. XNYS")
-    option(taken, "--years", scope="calendar", help="e.g. 2026,2027 or 2026-2030")
+    option(
+        taken,
+        "--country",
+        scope="calendar",
+        help="import the public holidays of this country: an ISO code, e.g. DE",
+    )
+    option(
+        taken, "--subdivision", scope="calendar", help="a state or region of the country, e.g. BY"
+    )
+    option(
+        taken,
+        "--exchange",
+        scope="calendar",
+        help="import the holidays of this stock exchange, e.g. XNYS",
+    )
+    option(
+        taken, "--years", scope="calendar", help="the years to import, e.g. 2026,2027 or 2026-2030"
+    )
     option(
         taken,
         "--replace",
         scope="calendar",
         action="store_true",
-        help="drop the days that the calendar has",
+        help="remove the calendar's existing days",
     )
     file = taken.add_argument_group("with a file")
-    file.add_argument("--only", default="", metavar="TEXT", help="events with this in their name")
-    file.add_argument("--category", default="", help="events of this category, e.g. Holiday")
     file.add_argument(
-        "--dates", choices=("dmy", "mdy"), default="", help="how 03/04/2026 is meant: day first?"
+        "--only", default="", metavar="TEXT", help="only events whose name contains this text"
+    )
+    file.add_argument("--category", default="", help="only events of this category, e.g. Holiday")
+    file.add_argument(
+        "--dates",
+        choices=("dmy", "mdy"),
+        default="",
+        help="how to read a date like 03/04/2026: day first (dmy) or month first (mdy)",
     )
     file.add_argument(
-        "--timezone", default="", metavar="ZONE", help="of the days that timed events cover"
+        "--timezone",
+        default="",
+        metavar="ZONE",
+        help="the time zone in which events with a time of day are mapped to days",
     )
     file.add_argument(
-        "--part-days", action="store_true", help="also days that an event covers only in part"
+        "--part-days", action="store_true", help="include days that an event covers only in part"
     )
     file.add_argument("--dry-run", action="store_true", help="show the days, and change nothing")
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
-    """quorate calendars show"""
+    """Runs `quorate calendars show`."""
     view = plain(await client.calendars.get(args.name))
 
     def show(args: Namespace) -> None:
@@ -83,32 +107,34 @@ async def run_show(client: Client, args: Namespace) -> Shown:
 
 
 async def run_create(client: Client, args: Namespace) -> Shown:
-    """quorate calendars create"""
+    """Runs `quorate calendars create`."""
     days = _labelled(args.days)
     view = await client.calendars.create(args.name, days, description=args.description)
     return _days_of(view)
 
 
 async def run_add(client: Client, args: Namespace) -> Shown:
-    """quorate calendars add"""
+    """Runs `quorate calendars add`."""
     days = _labelled(args.days)
     return _days_of(await client.calendars.change(args.name, add=days))
 
 
 async def run_remove(client: Client, args: Namespace) -> Shown:
-    """quorate calendars remove"""
+    """Runs `quorate calendars remove`."""
     days = [_day(text) for text in args.days]
     view = await client.calendars.change(args.name, remove=days)
     return _days_of(view)
 
 
 def run_import(args: Namespace) -> None:
-    """quorate calendars import"""
+    """Runs `quorate calendars import`."""
     public = [name for name in ("country", "subdivision", "exchange") if getattr(args, name)]
     if args.file is None:
         flags = ("only", "category", "dates", "timezone", "part_days", "dry_run")
         if given := [f"--{name.replace('_', '-')}" for name in flags if getattr(args, name)]:
-            raise UsageError(f"{given[0]} is for a file: quorate calendars import NAME FILE")
+            raise UsageError(
+                f"{given[0]} applies only to importing a file: quorate calendars import NAME FILE"
+            )
         if not public:
             raise UsageError("give a file (ICS or CSV), --country DE or --exchange XNYS")
         years = _years(args.years)
@@ -140,11 +166,11 @@ async def _import_public(client: Client, args: Namespace, years: list[int]) -> S
 
 
 def _read(args: Namespace) -> Found:
-    """Before anything is asked of the cluster."""
+    """Reads the calendar file. This runs before any request to the cluster."""
     from .calendar_files import CalendarRefused, Wanted, read_calendar
 
     if "://" in args.file:
-        raise UsageError(f"{args.file}: save it first: curl -o days.ics ADDRESS")
+        raise UsageError(f"{args.file} is a URL; download it first: curl -o days.ics ADDRESS")
     wanted = Wanted(
         years=tuple(_years(args.years)) if args.years else (),
         only=args.only,
@@ -163,7 +189,8 @@ def _read(args: Namespace) -> Found:
 
 
 async def _store(client: Client, args: Namespace, days: dict[date, str]) -> Shown:
-    """The calendar keeps its other days, as with public holidays."""
+    """Stores the days, creating the calendar if needed. Existing days stay, unless --replace is
+    given."""
     from ..errors import NotFound
 
     named: Days = {day.isoformat(): label for day, label in days.items()}
@@ -178,7 +205,7 @@ async def _store(client: Client, args: Namespace, days: dict[date, str]) -> Show
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
-    """quorate calendars delete"""
+    """Runs `quorate calendars delete`."""
     await client.calendars.delete(args.name)
     return done(f"deleted calendar {args.name}", {"name": args.name, "deleted": True})
 
@@ -188,7 +215,7 @@ def _days_of(view: CalendarView) -> Shown:
 
 
 def _labelled(words: list[str]) -> dict[Any, str]:
-    """DATE=LABEL words."""
+    """Parses DATE=LABEL arguments."""
     pairs = (word.partition("=") for word in words)
     return {_day(day): label for day, _, label in pairs}
 
@@ -197,11 +224,11 @@ def _day(text: str) -> date:
     try:
         return date.fromisoformat(text)
     except ValueError as error:
-        raise UsageError(f"{text!r} is no date ({error}): write 2026-12-25") from error
+        raise UsageError(f"{text!r} is not a date ({error}): write it like 2026-12-25") from error
 
 
 def _years(text: str | None) -> list[int]:
-    """2026,2028-2030 as numbers."""
+    """Expands a text such as `2026,2028-2030` into a list of years."""
     years: list[int] = []
     for part in (text or "").split(","):
         first, _, last = part.strip().partition("-")

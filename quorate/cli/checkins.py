@@ -1,4 +1,4 @@
-"""`quorate checkins ...`: work that runs elsewhere, and tells when it has run."""
+"""`quorate checkins`: monitor work that runs outside Quorate and reports each run by HTTP."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from .simple import add_delete, add_list, add_set, add_show
 if TYPE_CHECKING:
     from ..clients.client import Client
 
-AGAIN = "--retry 60 --retry-delay 10 --retry-connrefused"  # for ten minutes, if no node answers
+# Retries for ten minutes if no node responds.
+AGAIN = "--retry 60 --retry-delay 10 --retry-connrefused"
 COLUMNS = ("name", "state", "expected_at", "heard_at", "note")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    add_list(verbs, "checkins", COLUMNS, "list the check-ins, and how each of them is")
-    add_show(verbs, "checkins", "everything about one, with the address at which it tells")
+    """Adds the subcommands to the parser."""
+    add_list(verbs, "checkins", COLUMNS, "list the check-ins and their states")
+    add_show(verbs, "checkins", "show a check-in, including the URL that it reports to")
     add_set(verbs, "checkins", CheckinRequest)
-    tell = ask(verbs, "command", run_command, "print what to put behind the line that runs it")
+    tell = ask(
+        verbs, "command", run_command, "print a curl command to append to the monitored command"
+    )
     tell.add_argument("name")
-    add_delete(verbs, "checkins", "delete one; its address is good for nothing then")
+    add_delete(verbs, "checkins", "delete a check-in; its URL stops working")
 
 
 async def run_command(client: Client, args: Namespace) -> Shown:
-    """quorate checkins command"""
+    """Runs `quorate checkins command`."""
     view = await client.checkins.get(args.name)
     if view.path is None:
-        raise UsageError("its address is for operators: this key may only look")
+        raise UsageError(
+            "this key may not see the check-in's URL: use a key with the operator role"
+        )
     *others, last = (f"{node}{view.path}" for node in client.transport.nodes)
     calls = [*(f"curl -fsS -m 10 {each}" for each in others), f"curl -fsS -m 10 {AGAIN} {last}"]
     command = f"({' || '.join(calls)})" if others else calls[0]

@@ -1,6 +1,6 @@
-"""Processes that this one starts and ends: nodes and workers of drills, tests and measurements.
+"""Starts and stops child processes: the nodes and workers of drills, tests and benchmarks.
 
-Each is ended by the id that was started here, nothing broader.
+Signals go only to the process ids that were started here.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ STOP_SECONDS = 30.0
 
 
 class Process(Protocol):
-    """What is needed of one: `asyncio.subprocess.Process` has it."""
+    """The part of `asyncio.subprocess.Process` that this module uses."""
 
     @property
     def pid(self) -> int: ...
@@ -28,12 +28,13 @@ class Process(Protocol):
 
 
 P = TypeVar("P", bound=Process)
-# Starts a command line with an environment; both outputs are appended to the file.
+# Starts a command with the given environment, and appends its stdout and stderr to the file.
 Launch = Callable[[Sequence[str], Path, Mapping[str, str]], Awaitable[Process]]
 
 
 async def launch_apart(argv: Sequence[str], log_path: Path, env: Mapping[str, str]) -> Process:
-    """In a session of its own: a terminal's Ctrl-C is for this process, which ends its children."""
+    """Starts a process in its own session, so that Ctrl-C in a terminal reaches only the parent,
+    which then stops its children."""
     with log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *argv, stdin=DEVNULL, stdout=log, stderr=log, env=env, start_new_session=True
@@ -41,7 +42,8 @@ async def launch_apart(argv: Sequence[str], log_path: Path, env: Mapping[str, st
 
 
 async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
-    """SIGTERM for all, SIGKILL for those that need longer, which it returns."""
+    """Sends SIGTERM to all processes, then SIGKILL to those that time out. Returns the killed
+    ones."""
     alive = [process for process in processes if process.returncode is None]
     for process in alive:
         with suppress(ProcessLookupError):
@@ -60,7 +62,7 @@ async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
 
 
 class Child:
-    """A process that may be started again, with its log file."""
+    """A restartable child process with its log file."""
 
     launch: Launch = staticmethod(launch_apart)
 
@@ -80,7 +82,7 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """None while it runs, and before."""
+        """The exit code, or None if the process is running or was never started."""
         return None if self._process is None else self._process.returncode
 
     @property
@@ -98,17 +100,18 @@ class Child:
                 self._process.send_signal(number)
 
     async def wait(self) -> int:
-        """The exit code."""
+        """Waits for the process to exit and returns its exit code."""
         assert self._process is not None
         return await self._process.wait()
 
     async def kill(self) -> None:
-        """kill -9, and wait until it is gone."""
+        """Sends SIGKILL and waits for the process to exit."""
         self.signal(signal.SIGKILL)
         await self.wait()
 
     async def stop(self, patience_seconds: float = STOP_SECONDS) -> int:
-        """SIGTERM; SIGKILL when it does not end in time. Returns the exit code."""
+        """Sends SIGTERM, then SIGKILL if the process does not exit in time. Returns the exit
+        code."""
         assert self._process is not None
         await end_all([self._process], patience_seconds)
         return await self.wait()
@@ -117,11 +120,11 @@ class Child:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def last_words(self) -> str:
-        """The last line of its log."""
-        return (self.log_text().strip().splitlines() or ["it said nothing"])[-1]
+        """Returns the last line of the process's log."""
+        return (self.log_text().strip().splitlines() or ["its log is empty"])[-1]
 
 
 async def stop_all(children: Iterable[Child], patience_seconds: float = STOP_SECONDS) -> None:
-    """Those that run, at once."""
+    """Stops all running children concurrently."""
     running = [child for child in children if child.is_running]
     await asyncio.gather(*(child.stop(patience_seconds) for child in running))

@@ -1,4 +1,4 @@
-"""Reads the command line, runs what it names, and turns whatever goes wrong into one line."""
+"""Parses the command line, runs the command, and reports an expected error as one line."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .output import complain
 
 
 class Command(NamedTuple):
-    """Does something by itself. `add` of a file in this folder declares its options."""
+    """A top-level command without subcommands. `function` in the module `file` adds its options."""
 
     help: str
     file: str
@@ -35,7 +35,7 @@ class Command(NamedTuple):
 
 
 class Noun(NamedTuple):
-    """Has verbs, which `add` of a file in this folder declares."""
+    """A top-level command with subcommands, which `function` in the module `file` adds."""
 
     help: str
     file: str
@@ -51,8 +51,8 @@ def _load(file: str, function: str) -> Callable[[Any], None]:
 
 
 class Simple(NamedTuple):
-    """A noun that needs no file: its verbs follow from the resource of the client that has its
-    name, and `list` shows these columns."""
+    """A top-level command without a module. Its subcommands are derived from the client resource of
+    the same name, and `list` shows `columns`."""
 
     help: str
     columns: str
@@ -78,56 +78,80 @@ class Extension(NamedTuple):
 
 
 COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
-    "dev": Command("a local cluster with workers, for trying things out", "processes.dev"),
-    "node": Command("run one node of a cluster until a signal ends it", "processes.node"),
-    "worker": Command("run jobs until a signal or a drain ends it", "processes.worker"),
+    "dev": Command("run a local cluster with workers, for development", "processes.dev"),
+    "node": Command("run one node of a cluster", "processes.node"),
+    "worker": Command(
+        "run a worker, which executes jobs until it is stopped or drained", "processes.worker"
+    ),
     "submit": Command("submit a job by the name of its task", "jobs.submit"),
-    "jobs": Noun("look at jobs, cancel them, run them again", "jobs.verbs"),
-    "why": Command("what a job waits for", "jobs.verbs", "add_why"),
-    "workflows": Noun("graphs of jobs: how far they are; cancel, try again", "workflows"),
-    "events": Noun("what steps of workflows wait for", "events"),
+    "jobs": Noun("inspect, change, cancel and retry jobs", "jobs.verbs"),
+    "why": Command("explain what a job is waiting for", "jobs.verbs", "add_why"),
+    "workflows": Noun("inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"),
+    "events": Noun("send events, and manage the rules that start jobs on events", "events"),
     "messages": Noun("mailboxes of jobs: send messages, read replies and state", "messages"),
-    "questions": Noun("what functions ask people, and their answers", "questions"),
-    "schedules": Noun("recurring jobs", "schedules.verbs"),
-    "calendars": Noun("days that schedules look at: holidays and the like", "calendars"),
-    "checkins": Noun("work that runs elsewhere, and tells when it has run", "checkins"),
-    "hooks": Noun("webhooks of others that start jobs", "hooks"),
-    "queues": Noun("what waits in queues; pause, limit and empty them", "queues"),
-    "tasks": Noun("the declared options, pauses and limits of tasks", "queues", "add_tasks"),
-    "locks": Noun("names that one owner at a time may have", "locks"),
-    "limits": Noun("how many jobs run or start for each customer, API ...", "limits"),
-    "dlq": Noun("jobs that failed for good", "jobs.dlq"),
+    "questions": Noun(
+        "list and answer the questions that durable functions ask people", "questions"
+    ),
+    "schedules": Noun("manage recurring jobs", "schedules.verbs"),
+    "calendars": Noun("manage calendars of holidays and other dates for schedules", "calendars"),
+    "checkins": Noun("monitor work that runs outside Quorate, such as cron jobs", "checkins"),
+    "hooks": Noun("manage incoming webhooks that start jobs", "hooks"),
+    "queues": Noun("inspect, pause, limit and purge queues", "queues"),
+    "tasks": Noun("inspect, pause and limit tasks", "queues", "add_tasks"),
+    "locks": Noun("inspect, release and resize distributed locks", "locks"),
+    "limits": Noun("set concurrency and rate limits per key, such as per customer", "limits"),
+    "dlq": Noun(
+        "inspect, replay and purge dead letters (jobs that failed permanently)", "jobs.dlq"
+    ),
     "outbox": Extension(extend.BUNDLED_COMMANDS["outbox"]),
-    "undo": Command("take back what a command has done to many", "undo"),
-    "report": Command("success, durations and worker time, by task or queue", "cluster.report"),
-    "forecast": Command("when queues are empty, and what ends in time", "cluster.forecast"),
-    "workers": Noun("the registered workers", "cluster.workers"),
-    "scaling": Command("how many workers each pool needs; run a command for it", "cluster.scaling"),
-    "cluster": Noun("the nodes and their leader", "cluster.verbs"),
-    "stats": Command("counts of jobs by status and queue", "cluster.stats"),
-    "backup": Noun("copies of the whole state, and new clusters made of them", "backup"),
-    "debug": Noun("what to look at when a cluster misbehaves", "cluster.debug"),
-    "bisect": Command("when a trouble began, and who changed what before", "past", "add_bisect"),
-    "incident": Noun("a trouble of the past as a file that is a test", "past", "add_incident"),
-    "rehearse": Command("does this release go on as the cluster's does?", "rehearsal"),
+    "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
+    "report": Command(
+        "report success rates, durations and worker time, by task or queue", "cluster.report"
+    ),
+    "forecast": Command(
+        "predict when queues will be empty and whether deadlines will be met", "cluster.forecast"
+    ),
+    "workers": Noun("list and drain workers", "cluster.workers"),
+    "scaling": Command(
+        "show how many workers each pool needs, or autoscale the pools", "cluster.scaling"
+    ),
+    "cluster": Noun("inspect and manage the nodes of the cluster", "cluster.verbs"),
+    "stats": Command("count jobs by status and queue", "cluster.stats"),
+    "backup": Noun("take, verify and restore backups", "backup"),
+    "debug": Noun("collect diagnostics from the nodes", "cluster.debug"),
+    "bisect": Command(
+        "find when a problem began, and which changes preceded it", "past", "add_bisect"
+    ),
+    "incident": Noun(
+        "record a past problem in a file, and replay it as a test", "past", "add_incident"
+    ),
+    "rehearse": Command(
+        "check that a new release replays the cluster's log with the same results", "rehearsal"
+    ),
     "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
-    "access": Noun("who may do what: keys, their roles, their end", "access.verbs"),
-    "secrets": Noun("passwords and API keys that only workers can read", "access.secrets"),
-    "alerts": Noun("tell people when jobs fail, wait, or stay away", "alerts"),
-    "channels": Noun("ways to tell people of alerts", "alerts", "add_channels"),
-    "audit": Noun("who changed what, where keys are asked for", "access.audit"),
+    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.verbs"),
+    "secrets": Noun("manage passwords and API keys that only workers can read", "access.secrets"),
+    "alerts": Noun("manage alerts on failed, delayed or missing jobs", "alerts"),
+    "channels": Noun("manage the notification channels of alerts", "alerts", "add_channels"),
+    "audit": Noun("list, export and verify the audit trail of changes", "access.audit"),
     "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
-    "templates": Noun("jobs, schedules, workflows that are defined once", "templates.verbs"),
-    "tls": Noun("certificates with which nodes prove who they are", "access.tls"),
+    "templates": Noun(
+        "manage versioned templates for jobs, schedules and workflows", "templates.verbs"
+    ),
+    "tls": Noun("create TLS certificates with which nodes authenticate each other", "access.tls"),
 }
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The whole command line. A start reads only the file of the command that it runs."""
+    """Builds the top-level parser. A command's module is imported only when that command is
+    parsed."""
     parser = LateParser(
         prog="quorate",
-        description="Submit jobs to a Quorate cluster, run them, look after them.",
-        epilog="A variable in brackets, such as QUORATE_NODES, sets the same option.",
+        description="Submit, run and manage jobs on a Quorate cluster.",
+        epilog=(
+            "An environment variable in brackets, such as QUORATE_NODES, sets the same "
+            "option. A value in parentheses is the default."
+        ),
     )
     parser.add_argument("--version", action="store_true", help="print the version and exit")
     common_options(parser)
@@ -136,15 +160,15 @@ def build_parser() -> argparse.ArgumentParser:
     for name, entry in extend.added_commands().items():
         rows.setdefault(name, Extension(entry))
     for name, row in rows.items():
-        has_help = name != "node"  # which asks the server for it
+        has_help = name != "node"  # The server prints the help of `node`.
         added = commands.add_parser(name, help=row.help, description=row.help, add_help=has_help)
         added.declare = partial(row.declare, name)
     return parser
 
 
 def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
-    """What stands after `--` is somebody else's, where a command passes flags on; and all that
-    stands after `node`."""
+    """Separates our arguments from those that are passed on: everything after `node`, and
+    everything after `--` in `backup restore`."""
     if arguments[:1] == ["node"]:
         return arguments[:1], arguments[1:]
     if "--" not in arguments or arguments[:2] != ["backup", "restore"]:
@@ -154,7 +178,8 @@ def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
 
 
 def _require_text(arguments: list[str]) -> None:
-    """Else it would fail where it is sent or shown, perhaps after something was done."""
+    """Rejects arguments that are not UTF-8. They would otherwise fail when they are sent or
+    printed, possibly after a change was made."""
     for argument in arguments:
         try:
             argument.encode()
@@ -163,9 +188,9 @@ def _require_text(arguments: list[str]) -> None:
 
 
 def run(argv: Sequence[str] | None = None) -> int:
-    """The exit code. A KeyboardInterrupt is the caller's."""
+    """Runs the command line and returns the exit code. The caller handles KeyboardInterrupt."""
     arguments = list(sys.argv[1:] if argv is None else argv)
-    print_any_text()  # what a command has done is done, whatever stdout can show of it
+    print_any_text()  # An encoding error on stdout must not fail a command that succeeded.
     own, rest = _split(arguments)
     try:
         _require_text(arguments)
@@ -187,11 +212,11 @@ def run(argv: Sequence[str] | None = None) -> int:
         return 2
     try:
         use_key_file(args)
-        switch_variable("QUORATE_JSON")  # or it would be refused when something is done
+        switch_variable("QUORATE_JSON")  # Reject a bad value before anything is changed.
         return int(command(args) or 0)
     except UsageError as error:
         return _complain(error, 2)
-    except BrokenPipeError:  # `quorate jobs list | head` is no failure
+    except BrokenPipeError:  # `quorate jobs list | head` is not a failure.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except Exception as error:

@@ -1,6 +1,6 @@
-"""Files that people and programs save: TOML, JSON, and YAML where a command takes it.
+"""Reads TOML, JSON and YAML files for the commands that take them.
 
-A name that comes twice in one object is refused, as one of both would be dropped.
+A duplicate key in an object is an error, because one of its values would be lost.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ from typing import Any
 from ..wire.parsing.text import decode_text
 from .options import UsageError
 
-_JSON = re.compile(r"\s*(?:\{|\[\s*[{\]])")  # a table of TOML begins with [name]
+_JSON = re.compile(r"\s*(?:\{|\[\s*[{\]])")  # A TOML table also begins with a bracket.
 YAML = (".yaml", ".yml")
 
 
 def read_document(path: str, *, has_yaml: bool = False) -> Any:
-    """By the ending of its name, whatever its case; without a known one by how it begins."""
+    """Parses a file. The extension, in any case, selects the format; without a known extension, the
+    first characters do."""
     import tomllib
 
     ending = Path(path).suffix.lower()
     if ending in YAML and not has_yaml:
-        raise UsageError(f"{path} is YAML: write TOML or JSON")
+        raise UsageError(f"{path} is YAML, which this command does not read: use TOML or JSON")
     try:
         text = decode_text(Path(path).read_bytes())
         if ending in YAML:
@@ -38,20 +39,20 @@ def read_document(path: str, *, has_yaml: bool = False) -> Any:
 
 
 def _json(text: str) -> Any:
-    """One value, or an object in each line. Raises ValueError, also for a name that comes twice in
-    one object: one of both would be dropped, as TOML knows."""
+    """Parses one JSON value, or JSON lines with one object each. Raises ValueError, also for a
+    duplicate key."""
     import msgspec
 
     lines = text.strip().splitlines()
     if len(lines) > 1 and all(line[:1] == "{" and line.rstrip()[-1:] == "}" for line in lines):
         return [_json(line) for line in lines]
     value = msgspec.json.decode(text)
-    json.loads(text, object_pairs_hook=_refuse_twins)
+    json.loads(text, object_pairs_hook=_reject_duplicates)
     return value
 
 
-def _refuse_twins(pairs: list[tuple[str, Any]]) -> None:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> None:
     names = [name for name, _ in pairs]
     if len(set(names)) < len(names):
-        twin = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"the name {twin!r} comes twice in one object")
+        duplicate = next(name for name in names if names.count(name) > 1)
+        raise ValueError(f"the name {duplicate!r} appears twice in one object")

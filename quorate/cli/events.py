@@ -1,4 +1,4 @@
-"""`quorate events ...`: tell what has happened, and say which jobs begin by that."""
+"""`quorate events`: send events, and manage the rules that start jobs on events."""
 
 from __future__ import annotations
 
@@ -18,18 +18,32 @@ COLUMNS = ("name", "event", "job", "when")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     send = leaf(verbs, "send", run_send, "send an event to all steps and rules that wait for it")
-    send.add_argument("name", help="as the steps name it: payment:42")
-    option(send, "--payload", scope="events", help="JSON that these steps return, or - to read it")
-    option(send, "--ttl", scope="events", help="how long it is kept for later steps (1d)")
-    start = ask(verbs, "on", run_on, "have each event of a name start a job")
-    start.add_argument("event", help="a name, or the beginning of names: payment:*")
-    start.add_argument("task", help="it gets `event`, the name, and `body`, what was sent")
-    option(start, "--id", scope="events", help="of the rule (the task's name)")
+    send.add_argument("name", help="the event name that steps wait for, e.g. payment:42")
+    option(
+        send,
+        "--payload",
+        scope="events",
+        help="JSON that the waiting steps receive, or - to read it from stdin",
+    )
+    option(
+        send,
+        "--ttl",
+        scope="events",
+        help="how long the event is kept for steps that wait later (1d)",
+    )
+    start = ask(verbs, "on", run_on, "create a rule that starts a job for each matching event")
+    start.add_argument("event", help="an event name, or a prefix such as payment:*")
+    start.add_argument(
+        "task",
+        help="the task to start; it receives the event's name as `event` and its payload as `body`",
+    )
+    option(start, "--id", scope="events", help="the id of the rule (the task's name)")
     option(
         start, "--when", scope="events", action="append", metavar="FIELD=JSON",
-        help="only if the event says so: currency=EUR, /total=5; may be repeated",
+        help=("only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
+        "repeated"),
     )  # fmt: skip
     add_started(start, "events")
     option(
@@ -37,15 +51,15 @@ def add(verbs: Commands) -> None:
         "--past",
         scope="events",
         action="store_true",
-        help="also by the last 1,000 still kept",
+        help="also start jobs for past events that are still kept, up to the last 1,000",
     )
-    ask(verbs, "rules", run_rules, "list which events start which jobs")
+    ask(verbs, "rules", run_rules, "list the rules")
     stop = ask(verbs, "off", run_off, "delete a rule")
     stop.add_argument("id")
 
 
 async def run_on(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate events on"""
+    """Runs `quorate events on`."""
     import msgspec
 
     from ..wire.workflows import WhenRequest
@@ -62,20 +76,21 @@ async def run_on(client: Client, args: argparse.Namespace) -> Shown:
 
 
 async def _require_same(client: Client, name: str, event: str) -> None:
-    """Whoever names another event for the same task wants both."""
+    """Raises UsageError if the rule exists for another event. The user probably wants both
+    rules."""
     try:
         old = await client.rules.get(name)
     except NotFound:
         return
     if old.event != event:
         raise UsageError(
-            f"rule {name} starts this task by events {old.event}: give this one an --id of its own,"
-            f" or say --id {name} to replace it"
+            f"rule {name} already starts this task on events {old.event}: give the new "
+            f"rule its own --id, or pass --id {name} to replace the old rule"
         )
 
 
 def _condition(text: str) -> dict[str, Any]:
-    """`total=5` or `currency=EUR`."""
+    """Parses a --when condition such as `total=5` or `currency=EUR`."""
     import msgspec
 
     name, equals, value = text.partition("=")
@@ -89,23 +104,25 @@ def _condition(text: str) -> dict[str, Any]:
 
 
 async def run_rules(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate events rules"""
+    """Runs `quorate events rules`."""
     return rows(await client.rules.list(), COLUMNS)
 
 
 async def run_off(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate events off"""
+    """Runs `quorate events off`."""
     await client.rules.delete(args.id)
     return done(f"rule {args.id} is deleted", {"id": args.id, "deleted": True})
 
 
 def run_send(args: argparse.Namespace) -> int:
-    """quorate events send"""
+    """Runs `quorate events send`."""
     import msgspec
 
     payload = msgspec.UNSET if args.payload is None else json_value(args.payload)
     sent = with_client(args, lambda client: client.events.send(args.name, payload, ttl=args.ttl))
-    told = f"event {sent.name} reached {sent.delivered} steps and started {len(sent.job_ids)} jobs"
-    said = {"name": sent.name, "delivered": sent.delivered, "job_ids": sent.job_ids}
-    print_done(args, told, said)
+    summary = (
+        f"event {sent.name} reached {sent.delivered} steps and started {len(sent.job_ids)} jobs"
+    )
+    data = {"name": sent.name, "delivered": sent.delivered, "job_ids": sent.job_ids}
+    print_done(args, summary, data)
     return 0

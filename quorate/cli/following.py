@@ -1,7 +1,8 @@
-"""Gathers the log of a running cluster in rounds: a backup, what followed it, and a backup again.
+"""Streams the log of a running cluster for `quorate rehearse --for`.
 
-A node is read from, a follower if there is one, and another one when it goes. No member is added,
-and nothing is asked of a majority.
+Each round collects a backup, the log entries after it, and a second backup. The log is read from
+one node, preferably a follower, with failover to the others. This adds no member to the cluster and
+needs no quorum.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from ..clients.resources.backups import check
 from ..errors import Conflict, NotFound, QuorateError, Unavailable
 from .output import complain
 
-FIRST_SECONDS, LONGEST_SECONDS = 30.0, 600.0  # of a round; each is twice as long as the last one
-LOG_BYTES_MAX = 512 << 20  # of a round
-PATIENCE_SECONDS = 60.0  # while no node can be read from
-AGAIN_SECONDS = 0.5
+FIRST_SECONDS, LONGEST_SECONDS = 30.0, 600.0  # Each round lasts twice as long as the previous one.
+LOG_BYTES_MAX = 512 << 20  # per round
+UNREADABLE_SECONDS_MAX = 60.0  # How long to retry while no node is readable.
+RETRY_SECONDS = 0.5
 FIRST, LAST = "first.tar", "last.tar"
 
-Judge = Callable[[Path], Awaitable[bool]]  # a round; False: the rest need not be looked at
+Judge = Callable[[Path], Awaitable[bool]]  # Checks a round's folder. False stops the run.
 
 
 async def follow(
@@ -35,9 +36,9 @@ async def follow(
     judge: Judge,
     judge_past: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
-    """For so long; `judge` is given each round while the next one is gathered. `judge_past` is
-    called once the first backup is there, so that the past leads as far as that. Raises Unavailable
-    if no node can be read from for a minute."""
+    """Follows the log for `seconds`, and passes each round to `judge` while the next one is
+    collected. `judge_past` is called once the first backup exists, so that the earlier log reaches
+    that backup. Raises Unavailable if no node is readable for a minute."""
     ends, length, before = time.monotonic() + seconds, FIRST_SECONDS, None
     has_begun = asyncio.Event()
 
@@ -59,7 +60,7 @@ async def follow(
         try:
             both: set[asyncio.Future[Any]] = {gathering, judging}
             await asyncio.wait(both, return_when="FIRST_COMPLETED")
-            has_begun.set()  # The past is worth judging even where nothing can be followed.
+            has_begun.set()  # Check the earlier log even if following fails.
             if not await judging:
                 return
             await gathering
@@ -72,8 +73,9 @@ async def follow(
 
 
 class Round:
-    """Fills a folder, in which there may be the first backup already; `has_begun` is set once it
-    is. It lasts as long as `judging` does, since nodes keep their log for nobody who pauses."""
+    """Collects one round in a folder, which may already hold the first backup. `has_begun` is set
+    once that backup exists. The round lasts at least until `judging` is done, because nodes do not
+    retain their log for a reader that pauses."""
 
     def __init__(
         self, client: Client, folder: Path, has_begun: asyncio.Event, judging: asyncio.Future[bool]
@@ -82,16 +84,16 @@ class Round:
         self._folder = folder
         self._has_begun = has_begun
         self._judging = judging
-        self._began = 0  # the entry of the first backup; it outlasts `_forget`
+        self._began = 0  # Log index of the first backup. `_forget` keeps it.
         self._files = 0
-        self._reached = 0  # the last entry that was told
-        self._wanted: int | None = None  # that of the last backup
+        self._reached = 0  # Index of the last entry received.
+        self._wanted: int | None = None  # Log index of the last backup.
 
     async def gather(self, seconds: float) -> None:
-        """Until so much time is over and the last backup is there."""
-        ends, gives_up = time.monotonic() + seconds, time.monotonic() + PATIENCE_SECONDS
+        """Collects the log until `seconds` have passed and the last backup is saved."""
+        ends, gives_up = time.monotonic() + seconds, time.monotonic() + UNREADABLE_SECONDS_MAX
         while True:
-            error: QuorateError = Unavailable("the cluster names no node that can be read from")
+            error: QuorateError = Unavailable("the cluster lists no node that can be read from")
             for node in await nodes_to_read(self._client):
                 reached = self._reached
                 try:
@@ -100,17 +102,17 @@ class Round:
                             return
                 except NotFound:
                     raise Unavailable(
-                        "the cluster's release cannot tell its log while it grows: leave --for away"
+                        "the cluster's release is too old to stream its log: omit --for"
                     ) from None
-                except Conflict:  # the log went on too long without us
+                except Conflict:  # The node has already discarded the entries that we need.
                     self._forget()
                 except QuorateError as refused:
                     error = refused
                 if self._reached > reached:
-                    gives_up = time.monotonic() + PATIENCE_SECONDS
+                    gives_up = time.monotonic() + UNREADABLE_SECONDS_MAX
             if time.monotonic() > gives_up:
                 raise error
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
 
     def _forget(self) -> None:
         for file in self._folder.iterdir():
@@ -118,7 +120,8 @@ class Round:
         self._reached, self._wanted = 0, None
 
     async def _listen(self, node: Client, ends: float) -> bool:
-        """To one node; False: it has ended, and another one goes on."""
+        """Streams the log from one node. Returns False if the stream ended before the round was
+        complete."""
         first, last = self._folder / FIRST, self._folder / LAST
         if not first.exists():
             await node.backups.save(first, consistency="stale")
@@ -134,9 +137,9 @@ class Round:
         self._files += 1
         path = self._folder / f"log-{self._reached + 1:020d}-{self._files:016x}.kept"
         saving: asyncio.Future[dict[str, Any]] | None = None
-        telling = node.backups.follow_log(path, self._reached)
+        stream = node.backups.follow_log(path, self._reached)
         try:
-            async for reached in telling:
+            async for reached in stream:
                 self._reached = reached
                 is_due = time.monotonic() >= ends and self._judging.done()
                 is_over = is_due or path.stat().st_size > LOG_BYTES_MAX
@@ -147,14 +150,14 @@ class Round:
                 if self._wanted is not None and self._reached >= self._wanted:
                     return True
         finally:
-            await telling.aclose()
+            await stream.aclose()
             if saving is not None:
                 saving.cancel()
         return False
 
 
 async def nodes_to_read(client: Client) -> list[str]:
-    """Followers first: the leader has enough to do."""
+    """Returns the addresses of the nodes, followers first, to keep load off the leader."""
     given = client.transport.nodes
     try:
         members = (await client.cluster())["members"]
@@ -165,5 +168,5 @@ async def nodes_to_read(client: Client) -> list[str]:
 
 
 def only(node: str) -> Client:
-    """Asks this node and no other."""
+    """Returns a client that uses only this node."""
     return Client(node, retry_seconds=0, consistency="stale", follow_members=False)

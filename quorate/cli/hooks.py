@@ -1,4 +1,4 @@
-"""`quorate hooks ...`: deliveries of others that start jobs."""
+"""`quorate hooks`: manage incoming webhooks that start jobs."""
 
 from __future__ import annotations
 
@@ -21,17 +21,35 @@ COLUMNS = ("name", "sender", "path", "events", "refused", "refusal", "ignored", 
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    add_list(verbs, "hooks", COLUMNS, "list the hooks, and what they refused or ignored")
-    add_show(verbs, "hooks", "everything about one hook")
-    store = ask(verbs, "set", run_set, "create a hook, or set all of it")
+    """Adds the subcommands to the parser."""
+    add_list(verbs, "hooks", COLUMNS, "list the hooks, with their refused and ignored deliveries")
+    add_show(verbs, "hooks", "show the details of a hook")
+    store = ask(verbs, "set", run_set, "create or replace a hook")
     store.add_argument("name")
-    store.add_argument("sender", choices=SENDERS, help="who signs: " + "; ".join(SENDERS.values()))
+    store.add_argument(
+        "sender",
+        choices=SENDERS,
+        help="the sender's signature scheme: " + "; ".join(SENDERS.values()),
+    )
     store.add_argument("task", help="the task that each delivery starts")
-    told = "as the sender shows it, secret://NAME, or - to read it from standard input"
-    option(store, "--secret", scope="hook", required=True, help=told)
-    option(store, "--old-secret", scope="hook", help="taken as well, while the sender changes over")
-    option(store, "--event", scope="hook", action="append", help="only this, as push or invoice.*")
+    secret_help = (
+        "the signing secret as the sender shows it, secret://NAME, or - to read it from "
+        "standard input"
+    )
+    option(store, "--secret", scope="hook", required=True, help=secret_help)
+    option(
+        store,
+        "--old-secret",
+        scope="hook",
+        help="a second secret to accept while the sender rotates secrets",
+    )
+    option(
+        store,
+        "--event",
+        scope="hook",
+        action="append",
+        help="accept only this event type, e.g. push or invoice.*",
+    )
     option(
         store, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
         help="recognise a repeated delivery by its delivery id (default), or by its body alone",
@@ -43,13 +61,13 @@ def add(verbs: Commands) -> None:
     add_started(store, "hook")
     shown = ask(verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started")
     shown.add_argument("name")
-    again = ask(verbs, "replay", run_replay, "start the job of a delivery once more")
+    again = ask(verbs, "replay", run_replay, "run the job of a delivery again")
     again.add_argument("job_id")
-    add_delete(verbs, "hooks", "delete a hook; what is delivered there is refused then")
+    add_delete(verbs, "hooks", "delete a hook; later deliveries to it are refused")
 
 
 async def run_set(client: Client, args: Namespace) -> Shown:
-    """quorate hooks set"""
+    """Runs `quorate hooks set`."""
     secret = sys.stdin.readline().strip() if args.secret == "-" else args.secret
     view = await client.hooks.set(
         args.name, args.sender, secret, started(args), args.old_secret, args.event or [],
@@ -60,12 +78,12 @@ async def run_set(client: Client, args: Namespace) -> Shown:
 
 
 async def run_deliveries(client: Client, args: Namespace) -> Shown:
-    """quorate hooks deliveries"""
+    """Runs `quorate hooks deliveries`."""
     page = await client.jobs.list(tag=f"hook:{args.name}", limit=DELIVERIES)
     return rows(page.items, DELIVERY_COLUMNS)
 
 
 async def run_replay(client: Client, args: Namespace) -> Shown:
-    """quorate hooks replay"""
+    """Runs `quorate hooks replay`."""
     view = await client.jobs.clone(args.job_id)
-    return done(f"job {view.id} does once more what job {args.job_id} did", view)
+    return done(f"job {view.id} replays the delivery of job {args.job_id}", view)

@@ -1,6 +1,6 @@
-"""What cannot be undone is told to people a moment before it is done.
+"""Gives the user a few seconds to abort a destructive command with Ctrl-C.
 
-Nobody is asked: a script that somebody starts at a terminal would stand still.
+There is no prompt, because a prompt would block a script that was started in a terminal.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ SECONDS = 3
 
 
 def yes_option(parser: argparse.ArgumentParser) -> None:
-    """No variable sets it: who types the command decides."""
-    parser.add_argument("--yes", action="store_true", help="do it at once, also at a terminal")
+    """Adds --yes. It deliberately has no environment variable."""
+    parser.add_argument(
+        "--yes", action="store_true", help=f"skip the {SECONDS}-second delay at a terminal"
+    )
 
 
 def is_watched(args: argparse.Namespace) -> bool:
-    """Whether somebody is there to stop it."""
+    """Returns whether the command is interactive, so that a user could abort it."""
     return not args.yes and not wants_json(args) and sys.stdin.isatty()
 
 
 def goes_on(what: str) -> bool:
-    """Unless they stop it."""
-    complain(f"{what} in {SECONDS} s; Ctrl-C stops it")
+    """Announces the action and waits. Returns False if the user presses Ctrl-C."""
+    complain(f"about to {what} in {SECONDS} s; press Ctrl-C to abort")
     try:
         time.sleep(SECONDS)
     except KeyboardInterrupt:

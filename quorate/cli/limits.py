@@ -1,4 +1,4 @@
-"""`quorate limits ...`: how many jobs with a key run at a time, and how fast they start."""
+"""`quorate limits`: concurrency limits, rate limits and circuit breakers per key."""
 
 from __future__ import annotations
 
@@ -27,67 +27,77 @@ COLUMNS = (
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     add_list(verbs, "limits", COLUMNS, "list the limits of keys")
-    put = ask(verbs, "set", run_set, "limit the jobs of each value of a key, or of one")
+    put = ask(verbs, "set", run_set, "set limits for each value of a key, or for one value")
     limit_options(put)
     breaker_options(put)
-    put.add_argument("--weight", type=int, help="its share of queues that are fair by the key (1)")
-    delete = ask(verbs, "delete", run_delete, "take a limit away")
-    pause = ask(verbs, "pause", run_pause, "start no more jobs of one value; what runs goes on")
-    resume = ask(verbs, "resume", run_resume, "start jobs of one value again")
-    breaks = ask(verbs, "breaker", run_break, "hold jobs of one value back until one succeeds")
+    put.add_argument(
+        "--weight",
+        type=int,
+        help="the relative share in queues that are shared fairly by this key (1)",
+    )
+    delete = ask(verbs, "delete", run_delete, "delete a limit")
+    pause = ask(
+        verbs, "pause", run_pause, "stop starting the jobs of one key value; running jobs continue"
+    )
+    resume = ask(verbs, "resume", run_resume, "resume starting the jobs of one key value")
+    breaks = ask(verbs, "breaker", run_break, "open or close the circuit breaker of one key value")
     for parser in (pause, resume, breaks):
-        parser.add_argument("key", help="as jobs name it: customer")
+        parser.add_argument("key", help="the name of the key, e.g. customer")
         parser.add_argument("value")
     open_options(breaks)
-    option(pause, "--note", scope="queue", help="why, for whoever wonders")
+    option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
     for parser in (put, delete):
-        parser.add_argument("key", help="as jobs name it: customer")
-        parser.add_argument("value", nargs="?", help="one of its values; left out, each by itself")
+        parser.add_argument("key", help="the name of the key, e.g. customer")
+        parser.add_argument(
+            "value",
+            nargs="?",
+            help="one value of the key; if omitted, the limit applies to each value separately",
+        )
 
 
 async def run_set(client: Client, args: Namespace) -> Shown:
-    """quorate limits set"""
+    """Runs `quorate limits set`."""
     limits = limits_of(args, needed=args.weight is None)
     if args.weight is not None:
         limits["weight"] = args.weight
     if not any(limits.values()):
-        raise UsageError("nothing is left of this limit: take it away with `quorate limits delete`")
+        raise UsageError("this would leave no limit: use `quorate limits delete` to remove it")
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
     text = " and ".join(filter(None, [limits_text(view), *share]))
-    return done(f"{_whose(args)} {text}", view)
+    return done(f"{_subject(args)} {text}", view)
 
 
 async def run_pause(client: Client, args: Namespace) -> Shown:
-    """quorate limits pause"""
+    """Runs `quorate limits pause`."""
     note = args.note or ""
     view = await client.limits.pause(args.key, args.value, note=note)
-    return done(f"{_whose(args)} is paused; {view.running} jobs still run", {"paused": True})
+    return done(f"{_subject(args)} is paused; {view.running} jobs still run", {"paused": True})
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
-    """quorate limits resume"""
+    """Runs `quorate limits resume`."""
     await client.limits.resume(args.key, args.value)
-    return done(f"{_whose(args)} goes on", {"paused": False})
+    return done(f"{_subject(args)} is resumed", {"paused": False})
 
 
 async def run_break(client: Client, args: Namespace) -> Shown:
-    """quorate limits breaker"""
+    """Runs `quorate limits breaker`."""
     if args.state == "close":
         view = await client.limits.close_breaker(args.key, args.value)
     else:
         view = await client.limits.open_breaker(args.key, args.value, note=args.note or "")
-    text = f"jobs with {_whose(args)} {breaker_text(args.state)}"
+    text = f"jobs with {_subject(args)} {breaker_text(args.state)}"
     return done(text, view)
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
-    """quorate limits delete"""
+    """Runs `quorate limits delete`."""
     await client.limits.delete(args.key, args.value)
-    return done(f"{_whose(args)} has no limit of its own", {"key": args.key})
+    return done(f"{_subject(args)} has no limit of its own", {"key": args.key})
 
 
-def _whose(args: Namespace) -> str:
+def _subject(args: Namespace) -> str:
     return f"{args.key} {args.value}" if args.value else f"each {args.key}"

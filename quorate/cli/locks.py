@@ -1,4 +1,4 @@
-"""`quorate locks ...`: who has which lock, and who waits for it."""
+"""`quorate locks`: list, release and resize locks."""
 
 from __future__ import annotations
 
@@ -16,25 +16,37 @@ COLUMNS = ("name", "size", "free", "owner", "fence", "since", "expires_at", "wai
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    add_list(verbs, "locks", COLUMNS, "list the locks that are taken")
-    release = ask(verbs, "release", run_release, "take a lock from its owner, for the next one")
+    """Adds the subcommands to the parser."""
+    add_list(verbs, "locks", COLUMNS, "list the locks that are held")
+    release = ask(
+        verbs,
+        "release",
+        run_release,
+        "force the owner to release a lock, so that the next waiter gets it",
+    )
     release.add_argument("name")
-    option(release, "--owner", scope="locks", help="only if this one has it or waits for it")
-    resize = ask(verbs, "resize", run_resize, "let several owners have a lock at a time")
+    option(
+        release,
+        "--owner",
+        scope="locks",
+        help="release only if this owner holds the lock or waits for it",
+    )
+    resize = ask(
+        verbs, "resize", run_resize, "set how many owners may hold a lock at once (semaphore)"
+    )
     resize.add_argument("name")
-    resize.add_argument("size", type=int, help="how many places it has")
+    resize.add_argument("size", type=int, help="the maximum number of owners")
 
 
 async def run_resize(client: Client, args: Namespace) -> Shown:
-    """quorate locks resize"""
+    """Runs `quorate locks resize`."""
     view = await client.locks.resize(args.name, args.size)
-    text = f"lock {args.name} has {view.size} place{'s' * (view.size > 1)}"
+    text = f"lock {args.name} allows {view.size} owner{'s' * (view.size > 1)} at a time"
     return done(text, {"name": args.name, "size": view.size})
 
 
 async def run_release(client: Client, args: Namespace) -> Shown:
-    """quorate locks release"""
+    """Runs `quorate locks release`."""
     owner = args.owner or (await client.locks.get(args.name)).owner
     await client.locks.release(args.name, owner)
     return done(f"{owner} no longer has lock {args.name}", {"name": args.name, "owner": owner})

@@ -19,22 +19,29 @@ SCOPE = "messages"
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     send = leaf(verbs, "send", run_send, "send a message to a job")
     request = leaf(verbs, "request", run_request, "send a message and print the function's reply")
     for parser in (send, request):
         _add_address(parser)
-        option(parser, "--payload", scope=SCOPE, help="the message as JSON, or - to read it")
+        option(
+            parser, "--payload", scope=SCOPE, help="the message as JSON, or - to read it from stdin"
+        )
         option(parser, "--topic", scope=SCOPE, help="the topic that the function receives")
         option(
             parser, "--submit", scope=SCOPE, nargs="?", const="", metavar="JSON",
             help="submit the job, with this payload, unless a job has the key",
         )  # fmt: skip
-        option(parser, "--idempotency-key", scope=SCOPE, help="calls with one key send one message")
+        option(
+            parser,
+            "--idempotency-key",
+            scope=SCOPE,
+            help="repeated calls with the same key send only one message",
+        )
     option(request, "--timeout", scope=SCOPE, help="how long to wait for the reply (no limit)")
     listing = ask(verbs, "list", run_list, "list the messages of a job, with their replies")
     _add_address(listing)
-    option(listing, "--unread", scope=SCOPE, action="store_true", help="only those not received")
+    option(listing, "--unread", scope=SCOPE, action="store_true", help="only unread messages")
     ask(verbs, "undelivered", run_undelivered, "list messages whose jobs ended before reading them")
     state = ask(verbs, "state", run_state, "show the state that a function has published")
     _add_address(state)
@@ -78,14 +85,14 @@ def _message(args: Namespace) -> dict[str, Any]:
 
 
 def _value(value: Any) -> Shown:
-    """The same JSON with and without --json."""
+    """Returns a printer that shows the value as JSON, with or without --json."""
     import msgspec
 
     return done(msgspec.json.encode(value).decode(), value)
 
 
 def run_send(args: Namespace) -> None:
-    """quorate messages send"""
+    """Runs `quorate messages send`."""
     to, message = _recipient(args), _message(args)
     sent = with_client(args, lambda client: client.messages.send(to, **message))
     job = f"the new job {sent.job_id}" if sent.is_new_job else f"job {sent.job_id}"
@@ -93,24 +100,24 @@ def run_send(args: Namespace) -> None:
 
 
 def run_request(args: Namespace) -> None:
-    """quorate messages request"""
+    """Runs `quorate messages request`."""
     to, message = _recipient(args), {**_message(args), "timeout": args.timeout}
     _value(with_client(args, lambda client: client.messages.request(to, **message)))(args)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate messages list"""
+    """Runs `quorate messages list`."""
     found = client.messages.iterate(_address(args), status="unread" if args.unread else None)
     return rows([view async for view in found], COLUMNS)
 
 
 async def run_undelivered(client: Client, args: Namespace) -> Shown:
-    """quorate messages undelivered"""
+    """Runs `quorate messages undelivered`."""
     return rows([view async for view in client.messages.undelivered()], COLUMNS)
 
 
 async def run_state(client: Client, args: Namespace) -> Shown:
-    """quorate messages state"""
+    """Runs `quorate messages state`."""
     if args.name is None:
         if args.wait is not None:
             raise UsageError("--wait needs --name.")

@@ -1,4 +1,4 @@
-"""Commands that need the node's own code, and no node: each runs in a process of its own."""
+"""Runs commands that need the server's code but no running node, each in a subprocess."""
 
 from __future__ import annotations
 
@@ -19,30 +19,32 @@ CLEANUP_SECONDS = 10.0
 def offline(
     args: argparse.Namespace, module: str, show: Callable[[Any], None], *arguments: str
 ) -> int:
-    """Runs `python -m module arguments`. It tells programs what it found by itself; `show` tells
-    people."""
+    """Runs `python -m module arguments` and returns its exit code. The subprocess prints JSON,
+    which is passed through in JSON mode and otherwise formatted by `show`."""
     return _run(not wants_json(args), module, show, *arguments)
 
 
 def answer(module: str, *arguments: str) -> tuple[int, Any]:
-    """Exit code and what was told, None if that was nothing."""
+    """Runs the module and returns its exit code and its parsed output, or None for no output."""
     told: list[Any] = []
     return _run(True, module, told.append, *arguments), told[0] if told else None
 
 
-def _run(is_told: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
+def _run(captures_output: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
     command = command_of("quorate.cli.processes.offline", module, *arguments)
-    started = partial(subprocess.Popen, stdout=subprocess.PIPE) if is_told else subprocess.Popen
+    started = (
+        partial(subprocess.Popen, stdout=subprocess.PIPE) if captures_output else subprocess.Popen
+    )
     with started(command) as process:
         try:
-            told = process.stdout.read() if is_told and process.stdout is not None else b""
+            told = process.stdout.read() if captures_output and process.stdout is not None else b""
             code: int = process.wait()
-            if is_told and told:
+            if captures_output and told:
                 show(json.loads(told))
             return code
-        except KeyboardInterrupt:  # a terminal sends it to both: there is something to clean up
+        except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(CLEANUP_SECONDS)
             raise
         finally:
-            process.kill()  # nothing happens to one that has ended
+            process.kill()  # No effect if it has exited.

@@ -1,4 +1,4 @@
-"""One thing after the other: what fails is named, and the rest is done all the same."""
+"""Applies an action to several items, reports each failure, and continues with the rest."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from .output import complain
 
 
 async def do_each(what: str, names: Sequence[str], act: Callable[[str], Awaitable[None]]) -> int:
-    """The exit code: 1 if any of them failed.
+    """Calls `act` for each name, and returns the exit code: 1 if any call failed.
 
-    Ends early only when no node answers: each of the others would wait as long for nothing."""
+    It stops early only if no node responds, because every remaining call would time out too.
+    """
     from ..errors import QuorateError, Unavailable
 
     code = 0

@@ -1,4 +1,4 @@
-"""Command-line options that can also be environment variables, and what all commands share."""
+"""Helpers for declaring commands and flags, including their environment variables."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
 
 
 def seconds(text: str) -> float:
-    """The type of a flag that takes a duration: 30, 30s or 5min."""
+    """Parses a duration flag, such as 30, 30s or 5min."""
     try:
         found = parse_duration(text)
     except ValueError as error:
@@ -33,7 +33,7 @@ def seconds(text: str) -> float:
 
 
 def size(text: str) -> int:
-    """The type of a flag that takes bytes: 500MB."""
+    """Parses a size flag, such as 500MB, into bytes."""
     from ..wire.parsing.sizes import parse_size
 
     try:
@@ -43,7 +43,7 @@ def size(text: str) -> int:
 
 
 def moment(text: str) -> str:
-    """The type of a flag that takes a time, in every spelling that is clear; in RFC 3339 then."""
+    """Parses a timestamp flag in any unambiguous format, and returns it in RFC 3339."""
     from ..clients.durations import to_rfc3339
 
     try:
@@ -55,8 +55,10 @@ def moment(text: str) -> str:
 COMMON: dict[str, dict[str, Any]] = {
     "--nodes": {"help": "node URLs, separated by commas [QUORATE_NODES]"},
     "--key-file": {
-        "help": "file with the key, where the cluster asks for one; or the key itself in "
-        "QUORATE_KEY [QUORATE_KEY_FILE]"
+        "help": (
+            "file that holds the API key, if the cluster requires one; or put the key itself "
+            "in QUORATE_KEY [QUORATE_KEY_FILE]"
+        )
     },
     "--json": {
         "action": argparse.BooleanOptionalAction,
@@ -65,35 +67,38 @@ COMMON: dict[str, dict[str, Any]] = {
     },
     "--consistency": {
         "choices": LEVELS,
-        "help": "how fresh what is read must be: what the asked node has, what the leader has (the "
-        "default but for `cluster status`), or all that was acknowledged [QUORATE_CONSISTENCY]",
+        "help": (
+            "read consistency: stale reads the contacted node, leader reads the leader (the "
+            "default, except for `cluster status`), linearizable sees every acknowledged "
+            "write [QUORATE_CONSISTENCY]"
+        ),
     },
     "--retry-seconds": {
         "type": seconds,
-        "help": "how long to go on while no node can answer (10) [QUORATE_RETRY_SECONDS]",
+        "help": "how long to retry while no node can answer (10) [QUORATE_RETRY_SECONDS]",
     },
 }
 
 
 class UsageError(Exception):
-    """The command line makes no sense; exit code 2."""
+    """The command line is invalid. The command exits with code 2."""
 
 
 class FromVariable(str):
-    """An item that a variable has set, and a flag may set otherwise."""
+    """A list item that came from an environment variable, and that a flag may override."""
 
     __slots__ = ()
 
 
 class Commands(Protocol):
-    """What argparse's add_subparsers returns."""
+    """The object that argparse's `add_subparsers` returns."""
 
     def add_parser(self, name: str, **kwargs: Any) -> argparse.ArgumentParser: ...
 
 
 class LateParser(argparse.ArgumentParser):
-    """A command that declares its options and verbs when somebody asks for them, so that nobody
-    waits for what others import."""
+    """A parser that declares its options and subcommands on first use, so that running one command
+    does not import the modules of the others."""
 
     declare: Callable[[argparse.ArgumentParser], None] | None = None
 
@@ -108,8 +113,8 @@ class LateParser(argparse.ArgumentParser):
         return found, self._join(found, unknown)
 
     def _join(self, found: argparse.Namespace, unknown: list[str]) -> list[str]:
-        """What is still unknown. argparse forgets the rest of a list, such as ids, where an option
-        stands before it."""
+        """Appends leftover arguments to the last positional list, and returns those still unknown.
+        argparse drops the rest of a list, such as ids, when an option interrupts it."""
         lists = [each for each in self._get_positional_actions()[-1:] if each.nargs in ("*", "+")]
         if not (unknown and lists) or any(text.startswith("-") for text in unknown):
             return unknown
@@ -123,8 +128,8 @@ class LateParser(argparse.ArgumentParser):
 
 
 def variable(flag: str, scope: str = "") -> str:
-    """--grace-seconds -> QUORATE_GRACE_SECONDS; --queue of scope "submit" ->
-    QUORATE_SUBMIT_QUEUE"""
+    """Returns a flag's environment variable: QUORATE_GRACE_SECONDS for --grace-seconds, and
+    QUORATE_SUBMIT_QUEUE for --queue in the scope "submit"."""
     words = flag.lstrip("-").replace("-", "_").upper()
     return f"QUORATE_{scope.upper()}_{words}" if scope else f"QUORATE_{words}"
 
@@ -132,13 +137,14 @@ def variable(flag: str, scope: str = "") -> str:
 def option(
     parser: argparse.ArgumentParser, flag: str, *, scope: str = "", short: str = "", **kwargs: Any
 ) -> None:
-    """Adds a flag whose default comes from its variable; argparse converts and checks it alike.
+    """Adds a flag whose default comes from its environment variable. argparse converts both.
 
-    A `scope` keeps variables apart that mean different things: a QUORATE_NAME for a node must not
-    filter what `jobs list` shows."""
+    `scope` separates variables with different meanings: a node's QUORATE_NAME must not filter `jobs
+    list`.
+    """
     name = variable(flag, scope)
     value = os.environ.get(name, "")
-    if flag != "--payload":  # where quotes are a part of the value
+    if flag != "--payload":  # In a payload, quotes are part of the value.
         value = bare(value)
     if value:
         is_list = kwargs.get("action") == "append"
@@ -146,11 +152,12 @@ def option(
     kwargs["help"] = f"{kwargs.get('help', '')} [{name}]"
     action = parser.add_argument(*filter(None, (short, flag)), **kwargs)
     if kwargs.get("action") == "store_true":
-        action.type = partial(_switch, name)  # argparse converts only the default of such a flag
+        action.type = partial(_switch, name)  # For such a flag, argparse converts only the default.
 
 
 def switch_variable(name: str) -> bool | None:
-    """Whether a variable says yes or no; None if it is not set. UsageError for any other value."""
+    """Reads a boolean environment variable. Returns None if it is unset, and raises UsageError if
+    it is invalid."""
     value = bare(os.environ.get(name, ""))
     try:
         return parse_switch(value) if value else None
@@ -166,17 +173,18 @@ def _switch(name: str, value: str) -> bool:
 
 
 def common_options(parser: argparse.ArgumentParser, heeded: Container[str] = COMMON) -> None:
-    """Allowed before and after every command; its help shows those that it heeds."""
+    """Adds the global options, which are accepted before and after every command. The help shows
+    only those in `heeded`."""
     group = parser.add_argument_group("anywhere")
     for flag, how in COMMON.items():
         shown = how if flag in heeded else {**how, "help": argparse.SUPPRESS}
-        # A subparser's default must not overwrite what stood before it.
+        # A subparser's default must not overwrite a value given before the subcommand.
         group.add_argument(flag, default=argparse.SUPPRESS, **shown)
 
 
 def use_key_file(args: argparse.Namespace) -> None:
-    """What stands on the command line goes before the environment, also for processes that this
-    one starts."""
+    """Exports --key-file to the environment, so that it overrides QUORATE_KEY in this process and
+    its children."""
     file = getattr(args, "key_file", None)
     if file is not None:
         os.environ.pop("QUORATE_KEY", None)
@@ -188,14 +196,15 @@ def command(
     run: Callable[[argparse.Namespace], int | None],
     heeds: Container[str] = COMMON,
 ) -> argparse.ArgumentParser:
-    """Makes it do something; `heeds` are the common options that matter to it."""
+    """Sets the function that the command runs. `heeds` lists the global options that it uses."""
     common_options(parser, heeds)
     parser.set_defaults(run=run)
     return parser
 
 
 def verbs_of(parser: argparse.ArgumentParser) -> Commands:
-    """Where the verbs of a noun are declared; alone it prints its help."""
+    """Adds a group of subcommands to the parser. Without a subcommand, the command prints its
+    help."""
     parser.set_defaults(parser=parser)
     verbs: Commands = parser.add_subparsers(title="verbs", metavar="VERB")
     return verbs
@@ -208,12 +217,12 @@ def leaf(
     help: str,
     heeds: Container[str] = COMMON,
 ) -> argparse.ArgumentParser:
-    """A verb that does something."""
+    """Adds a subcommand that calls `run`."""
     return command(verbs.add_parser(name, help=help, description=help), run, heeds)
 
 
 def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-    """Runs `work(client)` to its end."""
+    """Creates a client from the global options, runs `work(client)` and returns its result."""
     import asyncio
 
     from ..clients.client import Client
@@ -243,8 +252,8 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
 
 
 def queue_names(text: str | None, flag: str = "--queues") -> list[str] | None:
-    """What the flag names; None without it. An empty text is none: it may stand for a variable that
-    is not set, and must not mean all."""
+    """Splits a comma-separated list of queues, or returns None if the flag is absent. An empty name
+    is an error: it may come from an unset shell variable, and must not mean all queues."""
     names = None if text is None else [part.strip() for part in text.split(",")]
     if names is not None and not all(names):
         raise UsageError(f"{flag} has an empty name: {text!r}")
@@ -252,8 +261,7 @@ def queue_names(text: str | None, flag: str = "--queues") -> list[str] | None:
 
 
 def json_value(text: str) -> Any:
-    """An argument that is JSON, or - for what comes on standard input; UsageError says where it is
-    not."""
+    """Parses a JSON argument, or standard input for `-`. Raises UsageError for invalid JSON."""
     import msgspec
 
     if text == "-":
@@ -261,8 +269,12 @@ def json_value(text: str) -> Any:
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError as error:
-        cure = "; to read a file write - and < FILE" if text.startswith("@") else ""
-        raise UsageError(f"{text!r:.200} is not JSON: {error}{cure}") from error
+        hint = (
+            "; to read a file, pass - and redirect stdin with < FILE"
+            if text.startswith("@")
+            else ""
+        )
+        raise UsageError(f"{text!r:.200} is not JSON: {error}{hint}") from error
 
 
 def _standard_input() -> str:
@@ -275,11 +287,11 @@ def _standard_input() -> str:
 
 
 def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str] | None:
-    """What was given as NAME=VALUE; None: nothing was."""
+    """Parses NAME=VALUE arguments. Returns None if there are none."""
     given = [text for text in dict.fromkeys(texts or ()) if not isinstance(text, FromVariable)]
     names = [text.partition("=")[0] for text in given]
     if twice := next((name for name in names if names.count(name) > 1), None):
-        raise UsageError(f"{flag} has two values for {twice}, and can have one")
+        raise UsageError(f"{flag} has two values for {twice}: give only one")
     pairs = dict(text.partition("=")[::2] for text in texts or ())
     if not all(pairs) or not all(pairs.values()):
         raise UsageError(f"{flag} takes a name and a value: {example}")
@@ -287,7 +299,7 @@ def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str]
 
 
 def amounts_of(texts: list[str] | None) -> dict[str, float] | None:
-    """Resources: gpu=1."""
+    """Parses --resource arguments such as `gpu=1`."""
     pairs = pairs_of(texts, "--resource", "gpu=1")
     try:
         return {name: float(text) for name, text in pairs.items()} if pairs else None

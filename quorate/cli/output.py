@@ -1,6 +1,6 @@
-"""Prints answers: aligned tables for people, JSON lines for programs.
+"""Prints results as aligned tables for people, or as JSON lines for programs.
 
-Colours and boxes are left out on purpose; the output pastes cleanly anywhere.
+There are deliberately no colours or boxes, so that the output pastes cleanly anywhere.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ..clients.client import Client
 
 CELL_CHARS_MAX = 48
-WHOLE = ("why",)  # the end of such a sentence is what people look for
+WHOLE = ("why",)  # Columns that are never truncated, because their end matters most.
 
 
 def wants_json(args: argparse.Namespace) -> bool:
@@ -29,7 +29,7 @@ def wants_json(args: argparse.Namespace) -> bool:
 
 
 def print_json(value: Any) -> None:
-    """One line of JSON. Where stdout lacks a character, it is escaped as JSON does it."""
+    """Prints one line of JSON. Non-ASCII characters are escaped if stdout is not Unicode."""
     import msgspec
 
     text = msgspec.json.encode(value).decode()
@@ -45,14 +45,14 @@ def _is_unicode(file: Any) -> bool:
 
 
 def print_table_file(text: str) -> None:
-    """CSV. In a file it needs a mark at its beginning, or else Excel misreads it."""
+    """Prints CSV. Redirected output starts with a byte order mark, which Excel needs."""
     print(f"\ufeff{text}" if _is_unicode(sys.stdout) and not sys.stdout.isatty() else text, end="")
 
 
 def print_rows(
     args: argparse.Namespace, items: Iterable[Mapping[str, Any]], columns: Sequence[str]
 ) -> None:
-    """A table of `columns`, or every item whole as a JSON line."""
+    """Prints a table of `columns`, or each complete item as a JSON line."""
     if wants_json(args):
         for item in items:
             print_json(item)
@@ -62,7 +62,7 @@ def print_rows(
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Columns as wide as their widest cell."""
+    """Prints a table in which each column is as wide as its widest cell."""
     widths = [
         max(len(name), *(len(row[index]) for row in rows)) if rows else len(name)
         for index, name in enumerate(columns)
@@ -74,14 +74,14 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def print_records(items: Sequence[Mapping[str, Any]]) -> None:
-    """A table of all fields that any of them has."""
+    """Prints a table with a column for every field that occurs in any item."""
     columns = list(dict.fromkeys(name for item in items for name in item))
     values = ([item.get(name) for name in columns] for item in items)
     print_table(columns, [["-" if each is None else str(each) for each in row] for row in values])
 
 
 def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
-    """One thing: `name: value` lines without what is absent, or a JSON line."""
+    """Prints one object as a line per non-empty field, or as a JSON line."""
     if wants_json(args):
         print_json(item)
         return
@@ -92,7 +92,7 @@ def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
 
 
 def print_done(args: argparse.Namespace, text: str, data: Mapping[str, Any]) -> None:
-    """A sentence for people, the same facts as JSON for programs."""
+    """Prints `text`, or `data` in JSON mode."""
     if wants_json(args):
         print_json(data)
     else:
@@ -100,7 +100,8 @@ def print_done(args: argparse.Namespace, text: str, data: Mapping[str, Any]) -> 
 
 
 async def whole_output(client: Client, output: Any) -> Any:
-    """What a job has returned; the reference to a large output where that cannot be read."""
+    """Returns a job's output, loading it if it is stored externally. If loading fails, prints the
+    error and returns the reference."""
     from ..errors import QuorateError
 
     try:
@@ -111,14 +112,14 @@ async def whole_output(client: Client, output: Any) -> Any:
 
 
 def complain(problem: object) -> None:
-    """One line on stderr, whatever the problem has in it."""
+    """Prints a problem as a single line on stderr, with secrets masked."""
     from ..clients.texts.masking import masked
 
     print(f"quorate: {masked(' '.join(str(problem).split()))}", file=sys.stderr)
 
 
 def money(micros: int) -> str:
-    """To the last millionth: what is added up by hand comes to the same sums."""
+    """Formats an amount with all six decimals, so that rows add up to the totals exactly."""
     return f"{micros // 1_000_000}.{micros % 1_000_000:06d}"
 
 

@@ -1,4 +1,4 @@
-"""Lists that are longer than one answer of a node."""
+"""Reads paginated lists from the API."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from .options import UsageError
 if TYPE_CHECKING:
     from ..clients.client import Client
 
-PAGE = 500  # no answer has more
+PAGE = 500  # The largest page that a node returns.
 
 
 async def first_of(
     client: Client, path: str, filters: Mapping[str, Any], limit: int
 ) -> list[dict[str, Any]]:
-    """The first `limit` items of the list at `path`."""
+    """Returns the first `limit` items of the list at `path`."""
     items: list[dict[str, Any]] = []
     cursor: str | None = None
     if limit < 1:
@@ -32,7 +32,7 @@ async def first_of(
 
 
 async def all_of(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
-    """Every item of the list at `path`."""
+    """Returns all items of the list at `path`."""
     from ..clients.pages import items_of
     from ..wire.base import Page
 

@@ -1,4 +1,4 @@
-"""How far a command is that does something to thousands, for whoever looks at its terminal."""
+"""Shows the progress of slow commands on stderr, if that is a terminal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .output import complain
 
 @contextmanager
 def doing(what: str) -> Iterator[None]:
-    """A line that says what takes a while, at a terminal, until it is done."""
+    """Shows `what` as a status line until the block ends."""
     is_shown = sys.stderr.isatty()
     if is_shown:
         print(f"{what} ...", end="", file=sys.stderr, flush=True)
@@ -24,13 +24,13 @@ def doing(what: str) -> Iterator[None]:
 
 @contextmanager
 def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
-    """What is given is told how many jobs are done. The line is gone in the end. If Ctrl-C or a
-    lost answer ends the command in the middle, `rest` says what can be done about it."""
+    """Yields a callback that shows the number of jobs done so far, and erases the line at the end.
+    If Ctrl-C or a lost response interrupts the command, prints the advice that `rest` returns."""
     from ..errors import OutcomeUnknown, Unavailable
 
     width = done = 0
 
-    def tell(jobs: int) -> None:
+    def report(jobs: int) -> None:
         nonlocal width, done
         done = jobs
         if sys.stderr.isatty():
@@ -43,7 +43,7 @@ def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
             print(f"\r{' ' * width}\r", end="", file=sys.stderr, flush=True)
 
     try:
-        yield tell
+        yield report
     except BaseException as error:
         wipe()
         is_lost = isinstance(error, OutcomeUnknown | KeyboardInterrupt)

@@ -1,4 +1,4 @@
-"""`quorate questions ...`: what functions ask people."""
+"""`quorate questions`: list and answer the questions that durable functions ask people."""
 
 from __future__ import annotations
 
@@ -16,30 +16,32 @@ COLUMNS = ("id", "text", "to", "job_id", "asked_at", "due_at")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     listing = ask(verbs, "list", run_list, "list the open questions, the oldest first")
-    option(listing, "--to", scope="questions", help="only those that this channel tells of")
-    option(listing, "--job", scope="questions", help="only those of this job")
-    add_show(verbs, "questions", "everything about one, with the type of its answer")
-    answer = ask(verbs, "answer", run_answer, "answer one; its function goes on at once")
+    option(listing, "--to", scope="questions", help="only questions sent to this channel")
+    option(listing, "--job", scope="questions", help="only questions of this job")
+    add_show(verbs, "questions", "show a question and the expected type of its answer")
+    answer = ask(verbs, "answer", run_answer, "answer a question, which resumes its function")
     answer.add_argument("id")
-    answer.add_argument("value", help='JSON: true, 5, {"ok": true}; a text needs no quotes')
+    answer.add_argument(
+        "value", help='the answer as JSON, e.g. true, 5, {"ok": true}; a string needs no quotes'
+    )
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate questions list"""
+    """Runs `quorate questions list`."""
     return rows(await client.questions.list(to=args.to, job_id=args.job), COLUMNS)
 
 
 async def run_answer(client: Client, args: Namespace) -> Shown:
-    """quorate questions answer"""
+    """Runs `quorate questions answer`."""
     asked = await client.questions.get(args.id)
     view = await client.questions.answer(args.id, _value(args.value, asked.schema))
     return done(f"question {view.id} is answered", view)
 
 
 def _value(given: str, schema: Any) -> Any:
-    """JSON, unless it is none or a text is expected."""
+    """Parses the answer as JSON. It stays a string if it is not JSON or a string is expected."""
     import msgspec
 
     try:

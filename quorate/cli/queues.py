@@ -1,4 +1,4 @@
-"""`quorate queues ...` and `quorate tasks ...`: what waits, and what is paused or limited."""
+"""`quorate queues` and `quorate tasks`: inspect, pause and limit queues and tasks."""
 
 from __future__ import annotations
 
@@ -26,73 +26,100 @@ TASK_COLUMNS = (
     "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note",
     "default_queue", "options",
 )  # fmt: skip
-PURGED_IN_PART = "purge it again for the rest; `quorate undo --list` has what was done until then"
+PURGED_IN_PART = (
+    "purge the queue again to cancel the rest; `quorate undo --list` shows what was "
+    "cancelled so far"
+)
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     add_list(verbs, "queues", COLUMNS, "list queues")
-    add_show(verbs, "queues", "what waits in a queue, and whether it is paused")
-    pause = ask(verbs, "pause", run_pause, "start nothing more of a queue; what runs goes on")
-    resume = ask(verbs, "resume", run_resume, "start jobs of a queue again")
-    bound = ask(verbs, "limit", run_limit, "how many jobs of a queue wait, run, or start in a time")
-    purge = leaf(verbs, "purge", run_purge, "cancel all that is pending in a queue")
+    add_show(verbs, "queues", "show a queue's job counts, limits and pause state")
+    pause = ask(
+        verbs, "pause", run_pause, "stop starting the jobs of a queue; running jobs continue"
+    )
+    resume = ask(verbs, "resume", run_resume, "resume starting the jobs of a queue")
+    bound = ask(verbs, "limit", run_limit, "set a queue's size, concurrency and rate limits")
+    purge = leaf(verbs, "purge", run_purge, "cancel all pending jobs of a queue")
     yes_option(purge)
     for parser in (pause, resume, bound, purge):
         parser.add_argument("name")
     bound.add_argument(
-        "jobs_max", metavar="JOBS", nargs="?", help="pending ones: a number, or none for no bound"
+        "jobs_max",
+        metavar="JOBS",
+        nargs="?",
+        help="the maximum number of pending jobs, or none for no limit",
     )
     limit_options(bound)
-    bound.add_argument("--weight", metavar="N", help="so many times as much as others, or none")
-    share = ask(verbs, "share", run_share, "let the values of a key share a queue fairly")
-    stick = ask(verbs, "stick", run_stick, "send the same value of a key to the same worker")
+    bound.add_argument(
+        "--weight",
+        metavar="N",
+        help="the queue's share of workers relative to other queues, or none",
+    )
+    share = ask(verbs, "share", run_share, "share a queue fairly among the values of a key")
+    stick = ask(verbs, "stick", run_stick, "route jobs with the same key value to the same worker")
     for parser in (share, stick):
         parser.add_argument("name")
-        parser.add_argument("key", help="as jobs name it: customer; or none")
-    order = ask(verbs, "order", run_order, "which jobs of a queue come first")
+        parser.add_argument(
+            "key", help="the name of the key, e.g. customer, or none to turn this off"
+        )
+    order = ask(verbs, "order", run_order, "set the order in which a queue's jobs start")
     order.add_argument("name")
     order.add_argument(
-        "--aging", metavar="TIME", help="a job gets one priority more urgent each time, or none"
+        "--aging",
+        metavar="TIME",
+        help="raise a waiting job's priority by one level after each such period, or none",
     )
     order.add_argument(
-        "--by-deadline", choices=("yes", "no"), help="the earliest deadline of a priority first"
+        "--by-deadline",
+        choices=("yes", "no"),
+        help="within a priority, start the job with the earliest deadline first",
     )
-    option(pause, "--note", scope="queue", help="why, for whoever wonders")
+    option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
 
 
 def add_tasks(verbs: Commands) -> None:
-    """Declares the verbs of `tasks`."""
+    """Adds the subcommands of `quorate tasks`."""
     ask(verbs, "list", run_tasks, "list the tasks that are paused, limited or have options")
-    show = ask(verbs, "show", run_show_task, "the declared options, pause and limits of a task")
+    show = ask(
+        verbs, "show", run_show_task, "show the declared options, pause state and limits of a task"
+    )
     forget = ask(verbs, "forget", run_forget_task, "delete the declared options of a task")
-    limit_task = ask(verbs, "limit", run_limit_task, "how many jobs of a name run, or start")
-    pause_task = ask(verbs, "pause", run_pause_task, "start no more jobs of a name")
-    resume_task = ask(verbs, "resume", run_resume_task, "start jobs of a name again")
+    limit_task = ask(
+        verbs,
+        "limit",
+        run_limit_task,
+        "set a task's concurrency limit, rate limit and circuit breaker",
+    )
+    pause_task = ask(verbs, "pause", run_pause_task, "stop starting the jobs of a task")
+    resume_task = ask(verbs, "resume", run_resume_task, "resume starting the jobs of a task")
     limit_options(limit_task)
     breaker_options(limit_task)
-    break_task = ask(verbs, "breaker", run_break_task, "hold jobs back until one succeeds")
+    break_task = ask(
+        verbs, "breaker", run_break_task, "open or close the circuit breaker of a task"
+    )
     break_task.add_argument("name")
     open_options(break_task)
     for parser in (show, forget, pause_task, resume_task, limit_task):
         parser.add_argument("name")
-    option(pause_task, "--note", scope="queue", help="why, for whoever wonders")
+    option(pause_task, "--note", scope="queue", help="the reason, which is shown to other users")
 
 
 async def run_pause(client: Client, args: Namespace) -> Shown:
-    """quorate queues pause"""
+    """Runs `quorate queues pause`."""
     view = await client.queues.pause(args.name, note=args.note)
     return done(f"queue {view.name} is paused; {view.running} jobs still run", view)
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
-    """quorate queues resume"""
+    """Runs `quorate queues resume`."""
     view = await client.queues.resume(args.name)
-    return done(f"queue {view.name} goes on, with {view.ready} jobs ready", view)
+    return done(f"queue {view.name} is resumed, with {view.ready} jobs ready", view)
 
 
 async def run_limit(client: Client, args: Namespace) -> Shown:
-    """quorate queues limit"""
+    """Runs `quorate queues limit`."""
     limits = limits_of(args, needed=args.jobs_max is None and args.weight is None)
     if args.weight is not None:
         limits["weight"] = _count(args.weight)
@@ -101,31 +128,29 @@ async def run_limit(client: Client, args: Namespace) -> Shown:
     view = await client.queues.change(args.name, **limits)
     bound = f"takes up to {view.jobs_max} pending jobs" if view.jobs_max else ""
     share = f"has a weight of {view.weight}" if view.weight else ""
-    said = (
-        " and ".join(filter(None, [bound, limits_text(view), share])) or "has no bound of its own"
+    phrases = (
+        " and ".join(filter(None, [bound, limits_text(view), share])) or "has no limit of its own"
     )
-    return done(f"queue {view.name} {said}", view)
+    return done(f"queue {view.name} {phrases}", view)
 
 
 def run_purge(args: Namespace) -> int:
-    """quorate queues purge"""
+    """Runs `quorate queues purge`."""
     if is_watched(args):
         view = with_client(args, lambda client: client.queues.get(args.name))
         pending = view.scheduled + view.ready + view.retrying
         if not goes_on(f"cancel {pending} jobs of queue {args.name}"):
-            print("nothing was done")
+            print("nothing was changed")
             return 1
     with progress(lambda: PURGED_IN_PART) as tell:
-        told = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
-    text = (
-        f"cancelled {told.cancelled} jobs of queue {args.name}{way_back_for_many(args, told.undo)}"
-    )
-    print_done(args, text, {"cancelled": told.cancelled, "undo": told.undo})
+        result = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
+    text = f"cancelled {result.cancelled} jobs of queue {args.name}{way_back_for_many(args, result.undo)}"
+    print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
     return 0
 
 
 async def run_tasks(client: Client, args: Namespace) -> Shown:
-    """quorate tasks list"""
+    """Runs `quorate tasks list`."""
     found = plain(await client.task_names.list())
     for each in () if wants_json(args) else found:
         each["options"] = "; ".join(filter(None, map(_options_text, each["declared"]))) or None
@@ -141,27 +166,27 @@ def _options_text(declared: dict[str, Any]) -> str:
 
 
 async def run_show_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks show"""
+    """Runs `quorate tasks show`."""
     return item(await client.task_names.get(args.name))
 
 
 async def run_forget_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks forget"""
+    """Runs `quorate tasks forget`."""
     await client.task_names.forget(args.name)
     text = f"deleted the options of task {args.name}; its next worker declares them again"
     return done(text, {"name": args.name})
 
 
 async def run_share(client: Client, args: Namespace) -> Shown:
-    """quorate queues share"""
+    """Runs `quorate queues share`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, fair_by=key)
-    how = f"is shared by {view.fair_by}" if view.fair_by else "is served in order"
+    how = f"is shared fairly by {view.fair_by}" if view.fair_by else "is served in order"
     return done(f"queue {view.name} {how}", view)
 
 
 async def run_stick(client: Client, args: Namespace) -> Shown:
-    """quorate queues stick"""
+    """Runs `quorate queues stick`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, sticky_by=key)
     key = view.sticky_by
@@ -170,7 +195,7 @@ async def run_stick(client: Client, args: Namespace) -> Shown:
 
 
 async def run_order(client: Client, args: Namespace) -> Shown:
-    """quorate queues order"""
+    """Runs `quorate queues order`."""
     changes: dict[str, Any] = {}
     if args.aging is not None:
         try:
@@ -180,27 +205,27 @@ async def run_order(client: Client, args: Namespace) -> Shown:
     if args.by_deadline is not None:
         changes["by_deadline"] = args.by_deadline == "yes"
     if not changes:
-        raise UsageError("say --aging or --by-deadline")
+        raise UsageError("give --aging or --by-deadline")
     view = await client.queues.change(args.name, **changes)
     how = [
-        f"a job gets one priority more urgent every {view.aging_seconds:g} s"
+        f"a waiting job's priority rises by one level every {view.aging_seconds:g} s"
         if view.aging_seconds
         else "",
-        "the earliest deadline of a priority comes first" if view.by_deadline else "",
+        "within a priority, the earliest deadline comes first" if view.by_deadline else "",
     ]
-    said = " and ".join(filter(None, how)) or "jobs start by priority, the oldest first"
-    return done(f"queue {view.name}: {said}", view)
+    phrases = " and ".join(filter(None, how)) or "jobs start by priority, the oldest first"
+    return done(f"queue {view.name}: {phrases}", view)
 
 
 async def run_limit_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks limit"""
+    """Runs `quorate tasks limit`."""
     limits = limits_of(args, needed=True)
     view = await client.task_names.change(args.name, **limits)
     return done(f"{view.name} {limits_text(view) or 'has no limit'}", view)
 
 
 async def run_break_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks breaker"""
+    """Runs `quorate tasks breaker`."""
     if args.state == "close":
         view = await client.task_names.close_breaker(args.name)
     else:
@@ -209,48 +234,59 @@ async def run_break_task(client: Client, args: Namespace) -> Shown:
 
 
 async def run_pause_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks pause"""
+    """Runs `quorate tasks pause`."""
     view = await client.task_names.pause(args.name, note=args.note)
     return done(f"jobs named {view.name} are paused", view)
 
 
 async def run_resume_task(client: Client, args: Namespace) -> Shown:
-    """quorate tasks resume"""
+    """Runs `quorate tasks resume`."""
     view = await client.task_names.resume(args.name)
-    return done(f"jobs named {view.name} go on", view)
+    return done(f"jobs named {view.name} are resumed", view)
 
 
 def limit_options(parser: argparse.ArgumentParser) -> None:
-    """Those of everything that can be limited."""
-    parser.add_argument("--concurrency", metavar="JOBS", help="so many run at a time, or none")
-    parser.add_argument("--rate", help="so many start in a time: 100/s, 6000/m, 3/10s, or none")
+    """Adds the limit flags that queues, tasks and keys share."""
     parser.add_argument(
-        "--burst", metavar="JOBS", help="so many of the rate start at once, or none"
+        "--concurrency", metavar="JOBS", help="the maximum number of jobs running at once, or none"
+    )
+    parser.add_argument("--rate", help="the maximum start rate, e.g. 100/s, 6000/m, 3/10s, or none")
+    parser.add_argument(
+        "--burst", metavar="JOBS", help="how many jobs the rate limit lets start at once, or none"
     )
 
 
 def breaker_options(parser: argparse.ArgumentParser) -> None:
-    """Those of what may be down."""
+    """Adds the flags that configure a circuit breaker."""
     parser.add_argument(
-        "--breaker", metavar="FAILURES", help="so many outages in a row hold jobs back, or none"
+        "--breaker",
+        metavar="FAILURES",
+        help="open the circuit breaker after this many outage failures in a row, or none",
     )
     parser.add_argument(
-        "--probe-seconds", type=seconds, metavar="S", help="then one job tries every S seconds (30)"
+        "--probe-seconds",
+        type=seconds,
+        metavar="S",
+        help="while the breaker is open, try one job every S seconds (30)",
     )
 
 
 def open_options(parser: argparse.ArgumentParser) -> None:
-    """Of a breaker that is set by hand."""
-    parser.add_argument("state", choices=("open", "close"), help="open: one job at a time tries")
-    option(parser, "--note", scope="queue", help="why, for whoever wonders")
+    """Adds the arguments for opening or closing a circuit breaker manually."""
+    parser.add_argument(
+        "state",
+        choices=("open", "close"),
+        help="open holds jobs back and tries one at a time until one succeeds; close releases them",
+    )
+    option(parser, "--note", scope="queue", help="the reason, which is shown to other users")
 
 
 def breaker_text(state: str) -> str:
-    return "go on" if state == "close" else "are held back until one succeeds"
+    return "are resumed" if state == "close" else "are held back until one succeeds"
 
 
 def limits_of(args: Namespace, *, needed: bool) -> dict[str, Any]:
-    """What the flags say; UsageError when they say nothing that is `needed`."""
+    """Returns the limits that the flags set. Raises UsageError if there are none and `needed`."""
     limits: dict[str, Any] = {}
     if args.concurrency is not None:
         limits["concurrency"] = _count(args.concurrency)
@@ -263,25 +299,27 @@ def limits_of(args: Namespace, *, needed: bool) -> dict[str, Any]:
     if getattr(args, "probe_seconds", None) is not None:
         limits["probe_seconds"] = args.probe_seconds
     if needed and not limits:
-        raise UsageError("say which limit: --concurrency 5 or --rate 100/s, none takes it away")
+        raise UsageError(
+            "give a limit, such as --concurrency 5 or --rate 100/s; the value none removes a limit"
+        )
     return limits
 
 
 def limits_text(view: Any) -> str:
-    """For people."""
+    """Describes the limits of a queue, task or key in words."""
     burst = f", {view.burst} at once" if view.burst else ""
     count = view.concurrency
-    said = [f"runs {count} job{'s' if count != 1 else ''} at a time"] if count else []
+    phrases = [f"runs {count} job{'s' if count != 1 else ''} at a time"] if count else []
     if view.rate:
-        said.append(f"starts {view.rate}{burst}")
+        phrases.append(f"starts {view.rate}{burst}")
     if breaker := getattr(view, "breaker", None):
-        said.append(f"is held back after {breaker} outages in a row")
-    return " and ".join(said)
+        phrases.append(f"is held back after {breaker} outages in a row")
+    return " and ".join(phrases)
 
 
 def _count(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal() or not int(text):
-        raise UsageError(f"{text!r} is no bound: write a number from 1 on, or none")
+        raise UsageError(f"{text!r} is not a valid limit: give a number of at least 1, or none")
     return int(text)

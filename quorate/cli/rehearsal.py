@@ -1,4 +1,4 @@
-"""`quorate rehearse`: the installed release applies the log of a cluster, and compares."""
+"""`quorate rehearse`: replays a cluster's log with the installed release and compares digests."""
 
 from __future__ import annotations
 
@@ -28,34 +28,38 @@ if TYPE_CHECKING:
     Work = Callable[[Client], Coroutine[Any, Any, Any]]
 
 
-# At least some: what a node keeps for itself begins with its last snapshots, of which a backup is
-# one. An hour, where that is not more than LOG_BYTES_MAX: under load it is gigabytes.
+# How much log to fetch: the longest of these periods that fits in LOG_BYTES_MAX. Under load, an
+# hour is gigabytes. Some history is needed because a node's own log starts at its last snapshots,
+# and a backup makes a snapshot.
 PAST_MINUTES = (60, 20, 5, 1)
 LOG_BYTES_MAX = 512 << 20
-TRIES = 5  # to get a log that leads as far as what it is held against
+TRIES = 5  # Attempts to get a log that reaches the digests to compare with.
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run_rehearse, HEEDED)
-    text = "also follow the log while it grows, for so long: 1h"
+    text = "also follow the live log for this long, e.g. 1h"
     option(parser, "--for", scope="rehearse", dest="seconds", type=seconds, help=text)
     text = (
-        "backups with their log, or the data folder of a node, which may run; else a node is asked "
-        "for its log and its state, and all nodes for their digests"
+        "read from backups with their log, or from a node's data folder (the node may be "
+        "running); if omitted, the log and state are fetched from one node and the "
+        "digests from all nodes"
     )
     option(parser, "--data", scope="rehearse", help=text)
-    # It has no variable, which the other release would read again.
-    text = "the release that rehearses: its virtual environment, program or checkout (this one)"
+    # This flag has no environment variable, because the other release would read it again.
+    text = "the release to check: its virtual environment, executable or checkout (this release)"
     parser.add_argument("--release", metavar="PATH", type=Path, help=text)
 
 
 def run_rehearse(args: argparse.Namespace) -> int:
-    """quorate rehearse; 0 only if all was equal"""
+    """Runs `quorate rehearse`. The exit code is 0 only if all results were equal."""
     if args.data and args.seconds:
-        raise UsageError("--for follows a running cluster, and --data is what was: give one")
+        raise UsageError(
+            "--for follows a running cluster, but --data reads stored files: give only one of them"
+        )
     if args.release is not None:
-        return _hand_over(args)
+        return _run_other_release(args)
     if args.data:
         return _judge(args, args.data)
     with OwnFolder("quorate-past-") as folder:
@@ -64,22 +68,22 @@ def run_rehearse(args: argparse.Namespace) -> int:
         return _rehearse(args, folder, partial(with_client, args))
 
 
-def _hand_over(args: argparse.Namespace) -> int:
-    """Asks the same of another release. The key is in the environment by now."""
+def _run_other_release(args: argparse.Namespace) -> int:
+    """Runs the same command with another release. The API key is already in the environment."""
     program, environ = _program_in(args.release.absolute())
-    said = {
+    flags = {
         "--nodes": getattr(args, "nodes", None),
         "--for": args.seconds and f"{args.seconds}s",
         "--data": args.data,
     }
-    words = [f"{flag}={value}" for flag, value in said.items() if value]
+    words = [f"{flag}={value}" for flag, value in flags.items() if value]
     words += ["--json"] if wants_json(args) else []
     # An older release has no --no-json, so the choice is passed in the environment.
     environ = {**environ, "QUORATE_JSON": str(int(wants_json(args)))}
     with subprocess.Popen([*program, "rehearse", *words], env=os.environ | environ) as other:
         try:
             return other.wait()
-        except KeyboardInterrupt:  # A terminal sends it to both, and the other one cleans up.
+        except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 other.wait(CLEANUP_SECONDS)
             raise
@@ -88,23 +92,24 @@ def _hand_over(args: argparse.Namespace) -> int:
 
 
 def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
-    """What starts the command line of a release, and the variables that it needs."""
+    """Returns the command that starts the release at `path`, and the environment variables it
+    needs."""
     for each in (path, path / "bin" / "quorate", path / ".venv" / "bin" / "quorate"):
-        # Any other program that ends with 0 would be taken for a release that does well.
+        # Check the name: any other program that exits with 0 would count as a pass.
         if each.name.startswith("quorate") and each.is_file() and os.access(each, os.X_OK):
             return [str(each)], {}
     if (path / "quorate" / "__main__.py").is_file():
         return [sys.executable, "-P", "-m", "quorate"], {"PYTHONPATH": str(path)}
     raise UsageError(
-        f"{path} has no release: give a virtual environment in which it is installed, its program "
-        "`quorate`, or a checkout"
+        f"{path} has no release of Quorate: give a virtual environment in which it is "
+        "installed, its `quorate` executable, or a checkout"
     )
 
 
 def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]) -> int:
-    """The log of a large cluster has snapshots to compare with, so its nodes need not make one. In
-    a young one there may be none: then a node is asked for its state, which also tells the fields
-    behind another digest."""
+    """Fetches the existing log and replays it. A busy cluster's log has snapshots to compare with.
+    If there are none, or a digest differs, a node's state is fetched too, which shows the fields
+    that differ."""
     file, state = folder / "log.tar", folder / "state.tar"
     marks = ask(_marks)
     code, found = 1, None
@@ -142,7 +147,7 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
     codes, loop = list[int](), asyncio.get_running_loop()
 
     def ask(work: Work) -> Any:
-        """On this loop, where Ctrl-C ends it."""
+        """Runs `work` from another thread on this event loop, where Ctrl-C cancels it."""
         return asyncio.run_coroutine_threadsafe(work(client), loop).result()
 
     async def judge_past() -> bool:
@@ -159,7 +164,7 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
 
 
 async def _marks(client: Client) -> list[dict[str, Any]]:
-    """What each node tells of itself."""
+    """Returns the applied index and the state digest of each reachable node."""
     from ..clients.client import Client
     from ..errors import QuorateError
 
@@ -173,18 +178,18 @@ async def _marks(client: Client) -> list[dict[str, Any]]:
             ) as node:
                 told = await node.cluster()
         except QuorateError:
-            continue  # `cluster status` tells who is away
+            continue  # `cluster status` reports unreachable nodes.
         digest = int(told["digest"], 16)
         marks.append({"who": member["id"], "index": told["applied_index"], "digest": digest})
     return marks
 
 
-async def _of_one(client: Client, ask: Callable[[Client], Awaitable[None]]) -> None:
-    """Of the first node that gives it. Raises what the last one said."""
+async def _from_any_node(client: Client, ask: Callable[[Client], Awaitable[None]]) -> None:
+    """Calls `ask` on each node until one succeeds. Raises the last node's error if none does."""
     from ..errors import QuorateError, Unavailable
     from .following import nodes_to_read, only
 
-    error: QuorateError = Unavailable("the cluster names no node that can be read from")
+    error: QuorateError = Unavailable("the cluster lists no node that can be read from")
     for address in await nodes_to_read(client):
         try:
             async with only(address) as node:
@@ -198,11 +203,12 @@ async def _fetch_state(file: Path, client: Client) -> None:
     async def ask(node: Client) -> None:
         await node.backups.save(file)
 
-    await _of_one(client, ask)
+    await _from_any_node(client, ask)
 
 
 async def _fetch_log(file: Path, tried: int, client: Client) -> None:
-    """It may come from backups, which get it each second."""
+    """Downloads recent log. A retry first waits a second, since the log may come from backups,
+    which are updated once a second."""
     import asyncio
 
     async def ask(node: Client) -> None:
@@ -214,7 +220,7 @@ async def _fetch_log(file: Path, tried: int, client: Client) -> None:
         await node.backups.save_log(file, since=since)
 
     await asyncio.sleep(min(tried, 1))
-    await _of_one(client, ask)
+    await _from_any_node(client, ask)
 
 
 def _show(told: dict[str, Any]) -> None:
@@ -223,24 +229,27 @@ def _show(told: dict[str, Any]) -> None:
     print(f"release {__version__} has applied log entries {told['first']} to {told['last']}")
     if told["good"]:
         states = "" if not told["states"] else ", and so is the whole state at the end"
-        print(f"all {told['compared']} digests are equal{states}: it goes on as the cluster does")
+        print(
+            f"all {told['compared']} digests are equal{states}: this release gives the same "
+            "results as the cluster"
+        )
     elif told["differs"]:
         mark = told["differs"]
         if mark["index"] == told["equal"]:
             print(f"{mark['who']} differs from other nodes: see the runbook, nodes that differ")
             return
         print(
-            f"do not upgrade: entry {mark['index']} leads to another digest than that of "
-            f"{mark['who']}; after entry {told['equal']} they were equal"
+            f"do not upgrade: entry {mark['index']} leads to a different digest than on "
+            f"{mark['who']}; the digests were still equal after entry {told['equal']}"
         )
     elif told["bugs"]:
         print(f"do not upgrade: entry {told['last']} raised {told['bugs'][0]}")
     elif told["unread"]:
-        print(f"do not upgrade: it cannot read {told['unread']} commands")
+        print(f"do not upgrade: this release cannot read {told['unread']} commands")
     elif told["fields"]:
-        print("do not upgrade: all digests are equal, but not all that they stand for")
+        print("do not upgrade: all digests are equal, but these fields of the state differ")
     else:
-        print("there was nothing to compare with: ask a node, without --data, or again later")
+        print("there was nothing to compare with: omit --data to ask a node, or try again later")
     if told["commands"]:
         print(f"  commands of entry {told['last']}: {', '.join(told['commands'])}")
     for field in told["fields"]:

@@ -16,7 +16,7 @@ HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may 
 
 
 def with_secrets(payload: Any, options: Sequence[str]) -> Any:
-    """The payload with each field set. Objects on the way to a field are created as needed."""
+    """Returns the payload with the --secret fields set. Missing parent objects are created."""
     from ..clients.secret import Secret
     from ..wire.parsing.references import NAME
 

@@ -1,5 +1,7 @@
-"""Nouns that need no more than their columns: `list`, `show`, `set` and `delete` follow from the
-resource of the same name, and the options of `set` from the fields of its request.
+"""Generates the standard subcommands of a resource type.
+
+`list`, `show`, `set` and `delete` are derived from the client resource of the same name. The
+options of `set` are derived from the fields of its request.
 """
 
 from __future__ import annotations
@@ -19,16 +21,16 @@ if TYPE_CHECKING:
 
     from ..clients.client import Client
 
-DURATION = "_seconds"  # ends the names of fields that flags take without it, as 30, 30s or 5min
+DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
 
 
 def add(verbs: Commands, noun: str, columns: Sequence[str]) -> None:
-    """Declares what the resource can do."""
+    """Adds each standard subcommand that the resource supports."""
     module = import_module(f"quorate.clients.resources.{_attribute(noun)}")
     resource = getattr(module, noun.title().replace("-", ""))
     add_list(verbs, noun, columns, f"list the {noun}")
     if hasattr(resource, "get"):
-        add_show(verbs, noun, f"everything about one {singular(noun)}")
+        add_show(verbs, noun, f"show the details of one {singular(noun)}")
     if hasattr(resource, "request"):
         add_set(verbs, noun, resource.request)
     if hasattr(resource, "delete"):
@@ -36,7 +38,7 @@ def add(verbs: Commands, noun: str, columns: Sequence[str]) -> None:
 
 
 def add_list(verbs: Commands, noun: str, columns: Sequence[str], help: str) -> None:
-    """Also of nouns that have more verbs than these."""
+    """Adds a `list` subcommand that prints `columns`."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
         return rows(await _resource(client, noun).list(), columns)
@@ -45,7 +47,7 @@ def add_list(verbs: Commands, noun: str, columns: Sequence[str], help: str) -> N
 
 
 def add_show(verbs: Commands, noun: str, help: str) -> None:
-    """Also of nouns that have more verbs than these."""
+    """Adds a `show` subcommand that prints one resource by name."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
         return item(await _resource(client, noun).get(args.name))
@@ -54,8 +56,8 @@ def add_show(verbs: Commands, noun: str, help: str) -> None:
 
 
 def add_set(verbs: Commands, noun: str, request: type[Struct]) -> None:
-    """Also of nouns that have more verbs than these."""
-    text = f"create one {singular(noun)}, or set all of it"
+    """Adds a `set` subcommand with one flag for each field of `request`."""
+    text = f"create or replace one {singular(noun)}"
     store = ask(verbs, "set", partial(_set, noun, request), text)
     store.add_argument("name")
     for flag, options in _flags(request).values():
@@ -63,12 +65,12 @@ def add_set(verbs: Commands, noun: str, request: type[Struct]) -> None:
 
 
 def add_delete(verbs: Commands, noun: str, help: str) -> None:
-    """Also of nouns that have more verbs than these."""
+    """Adds a `delete` subcommand that deletes one resource by name."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
         await _resource(client, noun).delete(args.name)
-        told = f"{singular(noun)} {args.name} is deleted"
-        return done(told, {"name": args.name, "deleted": True})
+        spec = f"{singular(noun)} {args.name} is deleted"
+        return done(spec, {"name": args.name, "deleted": True})
 
     ask(verbs, "delete", run, help).add_argument("name")
 
@@ -88,7 +90,7 @@ def _resource(client: Client, noun: str) -> Any:
 async def _set(noun: str, request: type[Struct], client: Client, args: argparse.Namespace) -> Shown:
     import msgspec
 
-    said = {name: getattr(args, told["dest"]) for name, (_, told) in _flags(request).items()}
+    said = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
     given = {name: value for name, value in said.items() if value is not None}
     try:
         body = msgspec.convert(given, request, strict=False)
@@ -100,7 +102,7 @@ async def _set(noun: str, request: type[Struct], client: Client, args: argparse.
 
 
 def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
-    """By field: the flag, and what argparse is told of it."""
+    """Maps each field of the request to its flag and its argparse options."""
     from msgspec.inspect import StructType, type_info
 
     info = type_info(request)
@@ -109,30 +111,31 @@ def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
 
 
 def _flag(field: Field) -> tuple[str, dict[str, Any]]:
-    """Texts become what the field takes, with its limits, when the whole request is read."""
+    """Returns the flag and argparse options for a field. Most values stay strings here, and are
+    converted and validated with the whole request."""
     from msgspec import inspect
 
     kind, text = _described(field.type)
     name = field.name
-    told: dict[str, Any] = {"required": field.required, "help": text.replace("%", "%%")}
-    told["dest"] = f"field {name}"  # a field `version` is not the option that every command has
+    spec: dict[str, Any] = {"required": field.required, "help": text.replace("%", "%%")}
+    spec["dest"] = f"field {name}"  # The prefix keeps a field `version` apart from --version.
     if name.endswith(DURATION):
-        name, told["type"] = name.removesuffix(DURATION), seconds
+        name, spec["type"] = name.removesuffix(DURATION), seconds
     elif isinstance(kind, inspect.BoolType):
-        told["choices"] = ("true", "false")
+        spec["choices"] = ("true", "false")
     elif isinstance(kind, inspect.LiteralType):
-        told["choices"] = kind.values
+        spec["choices"] = kind.values
     elif isinstance(kind, inspect.ListType) and not _is_json(_described(kind.item_type)[0]):
-        told |= {"action": "append", "help": f"{text} May be repeated.".lstrip()}
+        spec |= {"action": "append", "help": f"{text} May be repeated.".lstrip()}
     elif _is_json(kind):
-        told |= {"type": json_value, "metavar": "JSON"}
-    if "choices" not in told:
-        told.setdefault("metavar", name.upper())
-    return f"--{name.replace('_', '-')}", told
+        spec |= {"type": json_value, "metavar": "JSON"}
+    if "choices" not in spec:
+        spec.setdefault("metavar", name.upper())
+    return f"--{name.replace('_', '-')}", spec
 
 
 def _described(kind: Type) -> tuple[Type, str]:
-    """The type that a value has unless it is left out, and what is said of it."""
+    """Returns a field's type, without Optional and metadata, and its description."""
     from msgspec import inspect
 
     text = ""

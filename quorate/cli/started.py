@@ -1,4 +1,4 @@
-"""The jobs that events and deliveries start, as options say them."""
+"""The options that describe the jobs started by event rules and webhooks."""
 
 from __future__ import annotations
 
@@ -12,34 +12,39 @@ if TYPE_CHECKING:
 
 
 def add_started(parser: ArgumentParser, scope: str) -> None:
-    option(parser, "--queue", scope=scope, help="of its jobs (as the task declares, or default)")
+    option(
+        parser,
+        "--queue",
+        scope=scope,
+        help="the queue of the started jobs (the task's queue, or default)",
+    )
     option(
         parser, "--key", scope=scope, metavar="FIELD",
-        help="whose it is, as customer: jobs of one key begin in their order",
+        help="a payload field, e.g. customer; jobs with the same value start in order",
     )  # fmt: skip
     option(
         parser, "--job", scope=scope, type=json_value, default={}, metavar="JSON",
-        help='more options of its jobs, as {"max_retries": 9}',
+        help='further options of the started jobs, e.g. {"max_retries": 9}',
     )  # fmt: skip
 
 
 def started(args: Namespace) -> StartedRequest:
-    """Raises UsageError."""
+    """Builds the job description from the flags. Raises UsageError if they are invalid."""
     import msgspec
 
     from ..wire.started import TOLD, StartedRequest
 
     if not isinstance(args.job, dict):
-        raise UsageError('--job takes an object, as {"max_retries": 9}')
+        raise UsageError('--job takes an object, such as {"max_retries": 9}')
     if args.job.keys() & {"payload", "command"}:
         raise UsageError(f"--job: {TOLD}")
-    said: dict[str, Any] = {**args.job, "name": args.task}
+    fields: dict[str, Any] = {**args.job, "name": args.task}
     if args.queue is not None:
-        said.setdefault("queue", args.queue)
+        fields.setdefault("queue", args.queue)
     if args.key is not None:
-        said["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
+        fields["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
     try:
         # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
-        return msgspec.json.decode(msgspec.json.encode(said), type=StartedRequest)
+        return msgspec.json.decode(msgspec.json.encode(fields), type=StartedRequest)
     except msgspec.ValidationError as error:
         raise UsageError(f"--job: {error}") from None

@@ -1,4 +1,4 @@
-"""`quorate undo`: takes back what a command has done to many things."""
+"""`quorate undo`: reverts a bulk operation, such as a cancellation or a purge."""
 
 from __future__ import annotations
 
@@ -17,46 +17,59 @@ if TYPE_CHECKING:
     from ..wire.many_jobs import ItemResult
 
 COLUMNS = ("id", "at", "action", "by", "jobs", "undone", "left", "lost")
-NAMED_MAX = 20  # of thousands, so that a terminal still shows how many came back
+NAMED_MAX = 20  # Jobs listed by name, so that the summary stays on the screen.
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run)
-    parser.add_argument("id", nargs="?", help="the number that the command has printed")
-    parser.add_argument("--list", action="store_true", help="what can be taken back")
-    parser.add_argument("--dry-run", action="store_true", help="only say what it would do")
+    parser.add_argument("id", nargs="?", help="the undo id that the original command printed")
+    parser.add_argument(
+        "--list", action="store_true", help="list the operations that can be undone"
+    )
+    parser.add_argument(
+        "--dry-run", action="store_true", help="show what would be restored, and change nothing"
+    )
 
 
 def run(args: Namespace) -> int:
-    """quorate undo"""
+    """Runs `quorate undo`."""
     if args.list == (args.id is not None):
-        raise UsageError("give the id of what is to be undone, or --list")
+        raise UsageError("give either the id of the operation to undo, or --list")
     if args.list:
         found = with_client(args, lambda client: client.undo.list())
         print_rows(args, plain(found), COLUMNS)
         return 0
     left = answer = with_client(args, lambda client: client.undo.run(args.id, dry_run=True))
     if not args.dry_run:
-        with progress(lambda: f"`quorate undo {args.id}` goes on with the rest") as tell:
+        with progress(lambda: f"run `quorate undo {args.id}` again to restore the rest") as tell:
             answer = with_client(args, lambda client: client.undo.run(args.id, tell=tell))
-    how = "at most could be as before; nothing was done" if args.dry_run else "as before"
+    how = (
+        "at most would be restored; this was a dry run, and nothing was changed"
+        if args.dry_run
+        else "restored"
+    )
     if answer.undone and not left.undone:
-        how = "came back at an earlier undo; nothing was left to do"
+        how = "were restored by an earlier undo; nothing was left to do"
     print_done(args, f"{answer.undone} {how}", plain(answer))
-    shown, stays = answer.left[:NAMED_MAX], "would be left" if args.dry_run else "is left"
+    shown, stays = (
+        answer.left[:NAMED_MAX],
+        "would not be restored" if args.dry_run else "was not restored",
+    )
     tasks = with_client(args, partial(_tasks, shown)) if shown else []
     for each, task in zip(shown, tasks, strict=True):
         complain(f"job {each.id}{task} {stays}: {each.detail}")
     count = answer.left_count + (len(answer.left) if args.dry_run else 0)
     if count > NAMED_MAX:
         others = count - len(shown)
-        complain(f"{others} more jobs are left; --json names the first thousand, and why")
+        complain(
+            f"{others} more jobs are not restored; --json lists the first thousand with the reasons"
+        )
     return 1 if answer.left and not args.dry_run else 0
 
 
 async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
-    """An id alone does not say that it is the refund which has begun."""
+    """Returns the task name of each job as a suffix, because an id alone tells the user little."""
     import asyncio
 
     found = await asyncio.gather(
@@ -66,19 +79,19 @@ async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
 
 
 def way_back(undo: str | None) -> str:
-    """What a command says behind what it has done."""
-    return f"\nto take it back within an hour: quorate undo {undo}" if undo else ""
+    """Returns the hint about `quorate undo` that a command appends to its output."""
+    return f"\nto undo this within an hour: quorate undo {undo}" if undo else ""
 
 
 def way_back_from(undo: str | None = None) -> str:
-    """The same in the middle of it, when perhaps no answer has named the undo yet."""
+    """Returns the undo hint for an interrupted command, which may not know its undo id yet."""
     if not undo:
-        return "`quorate undo --list` shows how to take back what was done until then"
-    return f"`quorate undo {undo}` takes back what was done until then"
+        return "`quorate undo --list` shows how to undo the changes made so far"
+    return f"`quorate undo {undo}` reverts the changes made so far"
 
 
 def way_back_for_many(args: Namespace, undo: str | None) -> str:
-    """The same, and for how many there was no room."""
+    """Returns the undo hint for a bulk command, with the number of jobs that cannot be restored."""
     from ..errors import QuorateError
 
     if not undo or wants_json(args):
@@ -87,5 +100,8 @@ def way_back_for_many(args: Namespace, undo: str | None) -> str:
         kept = with_client(args, lambda client: client.undo.run(undo, dry_run=True))
     except QuorateError:
         return way_back(undo)
-    lost = f"\n{kept.left_count} of them cannot be taken back: there was no room to keep them"
+    lost = (
+        f"\n{kept.left_count} of them cannot be restored: the cluster had no room to keep "
+        "them for undo"
+    )
     return (way_back(undo) if kept.undone or kept.left else "") + (lost if kept.left_count else "")

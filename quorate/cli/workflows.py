@@ -1,4 +1,4 @@
-"""`quorate workflows ...`: graphs of jobs, drawn as trees."""
+"""`quorate workflows`: inspect and control workflows (DAGs of jobs)."""
 
 from __future__ import annotations
 
@@ -23,32 +23,55 @@ MARKS = {
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     listing = ask(verbs, "list", run_list, "list workflows, newest first")
-    option(listing, "--status", scope="workflows", help="running, completed, failed ...")
-    option(listing, "--name", scope="workflows", help="only those of this name")
-    option(listing, "--limit", scope="workflows", type=int, default=50, help="how many (50)")
+    option(
+        listing,
+        "--status",
+        scope="workflows",
+        help="only workflows with this status, e.g. running, completed, failed",
+    )
+    option(listing, "--name", scope="workflows", help="only workflows with this name")
+    option(
+        listing,
+        "--limit",
+        scope="workflows",
+        type=int,
+        default=50,
+        help="the maximum number of rows (50)",
+    )
     show = leaf(verbs, "show", run_show, "draw a workflow with the state of each step")
-    cancel = ask(verbs, "cancel", run_cancel, "stop its jobs; what has completed is undone")
-    retry = ask(verbs, "retry", run_retry, "run again what did not complete")
-    pause = ask(verbs, "pause", run_pause, "submit no further jobs of it; what runs goes on")
-    resume = ask(verbs, "resume", run_resume, "let a paused workflow go on")
+    cancel = ask(
+        verbs,
+        "cancel",
+        run_cancel,
+        "cancel a workflow's jobs, and run the undo (compensation) of its completed steps",
+    )
+    retry = ask(verbs, "retry", run_retry, "rerun the steps that did not complete")
+    pause = ask(
+        verbs, "pause", run_pause, "stop submitting a workflow's jobs; running jobs continue"
+    )
+    resume = ask(verbs, "resume", run_resume, "resume a paused workflow")
     for parser in (show, cancel, retry, pause, resume):
         parser.add_argument("id")
     which = retry.add_mutually_exclusive_group()
-    which.add_argument("--failed", action="store_true", help="only what failed (the default)")
-    which.add_argument("--all", action="store_true", help="every step, also completed ones")
+    which.add_argument(
+        "--failed", action="store_true", help="rerun only the failed steps (the default)"
+    )
+    which.add_argument(
+        "--all", action="store_true", help="rerun every step, including completed ones"
+    )
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate workflows list"""
+    """Runs `quorate workflows list`."""
     filters = {"status": args.status, "name": args.name}
     items = await first_of(client, "/v1/workflows", filters, args.limit)
     return rows(items, COLUMNS)
 
 
 def run_show(args: Namespace) -> int:
-    """quorate workflows show"""
+    """Runs `quorate workflows show`."""
     view = with_client(args, lambda client: client.workflows.get(args.id))
     if wants_json(args):
         print_json(view)
@@ -58,23 +81,23 @@ def run_show(args: Namespace) -> int:
 
 
 async def run_cancel(client: Client, args: Namespace) -> Shown:
-    """quorate workflows cancel"""
+    """Runs `quorate workflows cancel`."""
     view = await client.workflows.cancel(args.id)
     return _changed(view)
 
 
 async def run_pause(client: Client, args: Namespace) -> Shown:
-    """quorate workflows pause"""
+    """Runs `quorate workflows pause`."""
     return _changed(await client.workflows.pause(args.id))
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
-    """quorate workflows resume"""
+    """Runs `quorate workflows resume`."""
     return _changed(await client.workflows.resume(args.id))
 
 
 async def run_retry(client: Client, args: Namespace) -> Shown:
-    """quorate workflows retry"""
+    """Runs `quorate workflows retry`."""
     view = await client.workflows.retry(args.id, failed_only=not args.all)
     return _changed(view)
 
@@ -85,7 +108,7 @@ def _changed(view: WorkflowView) -> Shown:
 
 
 def drawing(view: WorkflowView) -> Iterator[str]:
-    """The graph as a tree: a step hangs on the last one that it waits for, and names the others."""
+    """Draws the DAG as a tree. Each step appears under its last dependency and names the others."""
     reason = f": {view.reason}" if view.reason else ""
     yield f"{view.name} {view.id} {view.status}{reason}"
     places = {step.id: place for place, step in enumerate(view.steps)}
@@ -95,7 +118,7 @@ def drawing(view: WorkflowView) -> Iterator[str]:
         below.setdefault(last, []).append(step)
     roots = reversed(below.get("", []))
     stack = [(step, "", n == 0) for n, step in enumerate(roots)]
-    while stack:  # a chain may have a thousand steps, which is too deep for calls
+    while stack:  # Not recursive, because a chain may have a thousand steps.
         step, indent, is_last = stack.pop()
         yield f"{indent}{'└─' if is_last else '├─'} {_line(step)}"
         inner = indent + ("   " if is_last else "│  ")

@@ -1,6 +1,5 @@
-"""YAML as its version 1.2 has it: `no` and `on` are texts, 12:30 is no number, and a date stays the
-text that it was, as in JSON. PyYAML reads version 1.1.
-"""
+"""Reads YAML by the rules of version 1.2, although PyYAML implements 1.1. As in JSON, `no`, `on`,
+`12:30` and dates stay strings."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ _PLAIN = (
 
 
 def read_yaml(text: str) -> Any:
-    """One value, or a list of several documents. Raises ValueError."""
+    """Returns the document, or a list if there are several. Raises ValueError."""
     try:
         import yaml
     except ImportError:
@@ -37,7 +36,7 @@ def _loader() -> Any:
     import yaml
 
     class Loader(yaml.SafeLoader):  # type: ignore[misc]
-        """Without what is text in JSON."""
+        """A loader without the implicit types of YAML 1.1, which rejects duplicate keys."""
 
         yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {
             "<": [(f"{_TAG}merge", re.compile("<<"))]
@@ -46,9 +45,11 @@ def _loader() -> Any:
         def construct_mapping(self, node: Any, deep: bool = False) -> Any:
             names = [key.value for key, _ in node.value if key.tag != f"{_TAG}merge"]
             if len(set(names)) < len(names):
-                twin = next(name for name in names if names.count(name) > 1)
+                duplicate = next(name for name in names if names.count(name) > 1)
                 line = node.start_mark.line + 1
-                raise ValueError(f"the name {twin!r} comes twice in one object (line {line})")
+                raise ValueError(
+                    f"the name {duplicate!r} appears twice in one object (line {line})"
+                )
             return super().construct_mapping(node, deep)
 
     for kind, pattern, first in _PLAIN:

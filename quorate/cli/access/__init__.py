@@ -1,1 +1,1 @@
-"""Commands about keys, secrets, certificates and the audit trail."""
+"""The security commands: `access` (API keys and tenants), `secrets`, `tls` and `audit`."""

@@ -1,4 +1,4 @@
-"""`quorate audit ...`: who changed what, and whether the trail is whole."""
+"""`quorate audit`: list, export and verify the audit trail."""
 
 from __future__ import annotations
 
@@ -20,14 +20,23 @@ COLUMNS = ("number", "at", "by", "action", "target", "after")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    listing = ask(verbs, "list", run_list, "the last changes, newest first")
-    listing.add_argument("--limit", type=int, default=50, help="how many (50)")
-    listing.add_argument("--tenant", help="what its people changed; default: people of none")
-    export = leaf(verbs, "export", run_export, "add what is new to a file, oldest first")
-    deleted = ask(verbs, "deleted", run_deleted, "schedules and calendars as they were before")
-    deleted.add_argument("--limit", type=int, default=500, help="of so many changes (500)")
-    verify = leaf(verbs, "verify", run_verify, "whether an entry is missing or was changed")
+    """Adds the subcommands to the parser."""
+    listing = ask(verbs, "list", run_list, "list the latest changes, newest first")
+    listing.add_argument("--limit", type=int, default=50, help="the maximum number of rows (50)")
+    listing.add_argument(
+        "--tenant", help="list changes by this tenant's users (users without a tenant)"
+    )
+    export = leaf(verbs, "export", run_export, "append new entries to a file, oldest first")
+    deleted = ask(
+        verbs,
+        "deleted",
+        run_deleted,
+        "show the former definitions of deleted schedules and calendars",
+    )
+    deleted.add_argument(
+        "--limit", type=int, default=500, help="how many recent changes to search (500)"
+    )
+    verify = leaf(verbs, "verify", run_verify, "check that no entry is missing or was altered")
     for parser in (export, verify):
         parser.add_argument(
             "file",
@@ -38,7 +47,7 @@ def add(verbs: Commands) -> None:
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate audit list"""
+    """Runs `quorate audit list`."""
     if args.limit < 1:
         raise UsageError("--limit must be at least 1")
     found = await _newest(client, args.limit, args.tenant)
@@ -46,14 +55,14 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 
 async def run_deleted(client: Client, args: Namespace) -> Shown:
-    """quorate audit deleted: what `schedules apply` takes stands in `definition`."""
+    """Runs `quorate audit deleted`. The `definition` field is valid input for `schedules apply`."""
     found = await first_of(client, "/v1/audit", {}, args.limit)
     gone = [each for each in found if each.get("definition") is not None]
     return rows(gone, ("at", "by", "action", "target", "definition"))
 
 
 def run_export(args: argparse.Namespace) -> int:
-    """quorate audit export"""
+    """Runs `quorate audit export`."""
     import msgspec
 
     known = _read(args.file) if args.file.exists() else []
@@ -67,25 +76,25 @@ def run_export(args: argparse.Namespace) -> int:
 
 
 def run_verify(args: argparse.Namespace) -> int:
-    """quorate audit verify"""
+    """Runs `quorate audit verify`."""
     from ...clients.resources.audit import faults
 
     known = _read(args.file) if args.file is not None else []
     there = with_client(args, lambda client: _since(client, None))
     begins, ends = (known[0].number or 0, known[-1].number or 0) if known else (0, 0)
-    # The cluster goes on where the file ends; where both have an entry they must agree.
+    # The cluster's entries continue the file. An entry that is in both must be equal.
     found = [*known, *(entry for entry in there if (entry.number or 0) >= ends)]
     wrong = faults(found)
     if (
         there and (oldest := there[0].number or begins) < begins
-    ):  # an export takes all that there is
+    ):  # An export starts at the oldest entry.
         wrong.insert(0, f"entries {oldest} to {begins - 1} are missing")
     data = {"entries": len({entry.number for entry in found}), "faults": wrong}
     if wrong:
         print_done(args, "\n".join(wrong), data)
         return 1
     first = f", from number {found[0].number} on" if found else ""
-    print_done(args, f"{data['entries']} entries are whole and unchanged{first}", data)
+    print_done(args, f"{data['entries']} entries are complete and unchanged{first}", data)
     return 0
 
 
@@ -99,13 +108,13 @@ async def _newest(client: Client, limit: int, tenant: str | None) -> list[AuditE
 
 
 async def _since(client: Client, last: AuditEntry | None) -> list[AuditEntry]:
-    """Those behind this one, oldest first."""
+    """Returns the entries after `last`, oldest first."""
     found: list[AuditEntry] = []
     async for entry in client.access.audit():
         if last is not None and last.number is not None and entry.number is not None:
             if entry.number <= last.number:
                 break
-        elif entry == last:  # those of a tenant have no numbers
+        elif entry == last:  # A tenant's entries have no numbers.
             break
         found.append(entry)
     return found[::-1]
@@ -121,7 +130,7 @@ def _read(file: Path) -> list[AuditEntry]:
             msgspec.json.decode(line, type=AuditEntry) for line in file.read_bytes().splitlines()
         ]
     except msgspec.MsgspecError as error:
-        raise UsageError(f"{file} is no exported audit trail: {error}") from None
+        raise UsageError(f"{file} is not an exported audit trail: {error}") from None
 
 
 def _plain(entry: AuditEntry) -> dict[str, Any]:

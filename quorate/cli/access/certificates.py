@@ -1,6 +1,6 @@
-"""Makes and reads X.509 certificates; the only file that needs the `cryptography` package.
+"""Creates and reads X.509 certificates. Only this module of the CLI needs `cryptography`.
 
-EC P-256 and SHA-256 throughout: every TLS library there is takes them.
+It always uses EC P-256 and SHA-256, which every TLS library supports.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ..options import UsageError
 
 NODE_URI = "quorate://node/"  # as cluster/consensus/network/tls.py reads it
-BACKDATED = timedelta(hours=1)  # the clocks of the nodes may be behind
+BACKDATED = timedelta(hours=1)  # The nodes' clocks may be behind.
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Pair:
 
 
 def split_node(node: str) -> str:
-    """The host of a node id; UsageError for what is none."""
+    """Returns the host of a node id. Raises UsageError unless the id is host:port."""
     host, separator, port = node.rpartition(":")
     inner = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     is_port = port.isascii() and port.isdigit() and 1 <= int(port) <= 65_535
@@ -58,7 +58,7 @@ def file_stem(node: str) -> str:
 
 def make_authority(validity: timedelta) -> Pair:
     key = ec.generate_private_key(ec.SECP256R1())
-    # A name of its own: with equal names, errors about the wrong authority mislead.
+    # A unique name: if authorities share a name, errors about the wrong one are misleading.
     name = _name(f"Quorate cluster authority {secrets.token_hex(4)}")
     builder = _builder(name, name, key, validity)
     usage = _usage(signs_certificates=True)
@@ -73,7 +73,7 @@ def make_authority(validity: timedelta) -> Pair:
 
 
 def issue(authority: Pair, nodes: Sequence[str], names: Sequence[str], validity: timedelta) -> Pair:
-    """A certificate with which each of `nodes` can both dial and be dialed."""
+    """Issues a certificate that each of `nodes` can use as both TLS client and TLS server."""
     until = datetime.now(UTC) + validity
     if until > authority.certificate.not_valid_after_utc:
         raise UsageError(
@@ -101,16 +101,17 @@ def read_certificate(pem: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(pem)
     except ValueError:
-        raise UsageError("this is no certificate in PEM form") from None
+        raise UsageError("the file is not a certificate in PEM format") from None
 
 
 def read_authority(certificate_pem: bytes, key_pem: bytes) -> Pair:
-    """UsageError unless the two belong together and may sign."""
+    """Loads a certificate authority. Raises UsageError unless the key matches the certificate and
+    may sign."""
     certificate = read_certificate(certificate_pem)
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
     except (ValueError, TypeError):
-        raise UsageError("ca.key is no private key in PEM form without a password") from None
+        raise UsageError("ca.key is not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_authority(certificate):
         raise UsageError("this authority was not made by quorate tls ca: use its own tool to sign")
     if certificate.public_key() != key.public_key():

@@ -1,4 +1,4 @@
-"""`quorate access login` and `sign-on`: keys for people and programs that are known elsewhere."""
+"""`quorate access login` and `sign-on`: get API keys through single sign-on (OpenID Connect)."""
 
 from __future__ import annotations
 
@@ -28,37 +28,46 @@ DONE = (
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     login = leaf(
-        verbs, "login", run_login, "sign on in a browser, or with a token, and print a key for it"
+        verbs, "login", run_login, "sign on in a browser or with a token, and print an API key"
     )
-    login.add_argument("sign_on", nargs="?", help="where; may be left out if there is only one")
+    login.add_argument(
+        "sign_on", nargs="?", help="the sign-on provider; optional if there is only one"
+    )
     login.add_argument(
         "--token",
         action="store_true",
         help=f"read a token (JWT) from {TOKEN_VARIABLE} or standard input, as in CI",
     )
-    sign_on = ask(verbs, "sign-on", run_sign_on, "list where people sign on, or change that")
-    sign_on.add_argument("name", nargs="?", help="which one to change")
-    sign_on.add_argument("--issuer", help="its address, as its tokens have it")
-    sign_on.add_argument("--client-id", help="whom its tokens have to be meant for")
+    sign_on = ask(verbs, "sign-on", run_sign_on, "list or configure single sign-on providers")
+    sign_on.add_argument("name", nargs="?", help="the provider to change")
+    sign_on.add_argument("--issuer", help="the issuer URL, as it appears in the provider's tokens")
     sign_on.add_argument(
-        "--client-secret", help="name of the secret (`quorate secrets`) that has it"
+        "--client-id", help="the client id, which must be the audience of the tokens"
+    )
+    sign_on.add_argument(
+        "--client-secret",
+        help="the name of the secret (`quorate secrets`) that holds the client secret",
     )
     sign_on.add_argument(
         "--allow",
         nargs=2,
         action="append",
         metavar=("CLAIM=VALUE", "ROLE"),
-        help="who gets in, e.g. groups=ops operator; ROLE@TENANT for one tenant; the first that "
-        "fits counts",
+        help=(
+            "grant a role to users with a claim, e.g. groups=ops operator; ROLE@TENANT "
+            "limits it to one tenant; the first match applies"
+        ),
     )
-    sign_on.add_argument("--session", type=seconds, default=43_200.0, help="life of a key (12h)")
-    sign_on.add_argument("--delete", action="store_true", help="nobody signs on there any more")
+    sign_on.add_argument(
+        "--session", type=seconds, default=43_200.0, help="how long an issued key is valid (12h)"
+    )
+    sign_on.add_argument("--delete", action="store_true", help="delete the provider")
 
 
 def run_login(args: argparse.Namespace) -> int:
-    """quorate access login"""
+    """Runs `quorate access login`."""
     from .verbs import print_key
 
     if args.token:
@@ -68,7 +77,11 @@ def run_login(args: argparse.Namespace) -> int:
     name = args.sign_on or (view.sign_on[0] if len(view.sign_on) == 1 else None)
     if name is None:
         known = ", ".join(view.sign_on)
-        raise UsageError(f"say where: {known}" if known else "nobody signs on to this cluster")
+        raise UsageError(
+            f"name the sign-on provider: {known}"
+            if known
+            else "this cluster has no sign-on provider"
+        )
     print(_in_browser(node, name), flush=True)
     return 0
 
@@ -78,7 +91,7 @@ async def _where(client: Any) -> Any:
 
 
 def _in_browser(node: str, name: str) -> str:
-    """The key that the cluster gives to a browser of this machine."""
+    """Runs the sign-on in a local browser, and returns the API key that the cluster issues."""
     import webbrowser  # both are slow to import
     from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -94,25 +107,25 @@ def _in_browser(node: str, name: str) -> str:
             self.wfile.write(DONE if keys else b"")
 
         def log_message(self, format: str, *args: Any) -> None:
-            """Its lines would have the key in them."""
+            """Logs nothing, because the request line contains the key."""
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         asked = urlencode({"sign_on": name, "port": server.server_port})
         url = f"{node}/v1/access/login?{asked}"
         print(f"sign on in your browser: {url}", file=sys.stderr, flush=True)
-        # One in a terminal returns only when it is closed.
+        # A text-mode browser blocks until it is closed.
         threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
         server.timeout = 1.0
         give_up_at = time.monotonic() + WAIT_SECONDS
         while not keys:
             if time.monotonic() > give_up_at:
-                raise UsageError("nobody signed on in time: begin again")
+                raise UsageError("the sign-on timed out: run the command again")
             server.handle_request()
     return keys[0]
 
 
 async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate access sign-on"""
+    """Runs `quorate access sign-on`."""
     from ...clients.resources.access import SignOn
 
     if args.name is None:
@@ -122,7 +135,7 @@ async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
         return rows(found, COLUMNS)
     if args.delete:
         await client.access.delete_sign_on(args.name)
-        return done(f"nobody signs on at {args.name} any more", {"name": args.name})
+        return done(f"sign-on provider {args.name} is deleted", {"name": args.name})
     if not (args.issuer and args.client_id and args.allow):
         raise UsageError("give --issuer, --client-id and --allow, or --delete")
     sign_on = SignOn(

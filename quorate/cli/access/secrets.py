@@ -21,7 +21,7 @@ COLUMNS = ("name", "tasks", "changed_at")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     add_list(verbs, "secrets", COLUMNS, "list the secrets; nobody can read their values")
     store = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
     store.add_argument("name")
@@ -34,14 +34,14 @@ def add(verbs: Commands) -> None:
 
 
 def run_set(args: Namespace) -> int:
-    """quorate secrets set"""
+    """Runs `quorate secrets set`."""
     value = _value(args)
     view = with_client(args, lambda client: client.secrets.set(args.name, value, tasks=args.tasks))
     return _report(args, view)
 
 
 def run_bind(args: Namespace) -> int:
-    """quorate secrets bind"""
+    """Runs `quorate secrets bind`."""
     view = with_client(args, lambda client: client.secrets.bind(args.name, args.tasks))
     return _report(args, view)
 
@@ -60,8 +60,8 @@ def _report(args: Namespace, view: SecretView) -> int:
 
 
 def _value(args: Namespace) -> str:
-    """Without the line end that `echo` and editors leave. Never from an argument, which everybody
-    on the machine can see."""
+    """Reads the secret from a prompt, stdin or a file, and strips a final newline. It is never an
+    argument, which other users of the machine could see."""
     if args.file is None and sys.stdin.isatty():
         return getpass.getpass(f"{args.name}: ")
     data = sys.stdin.buffer.read() if args.file is None else args.file.read_bytes()
@@ -69,5 +69,5 @@ def _value(args: Namespace) -> str:
         return decode_secret(data).removesuffix("\n").removesuffix("\r")
     except ValueError:
         raise UsageError(
-            "the secret is no text: encode it, e.g. with base64, and decode it in the task"
+            "the secret is not text: encode it, e.g. with base64, and decode it in the task"
         ) from None

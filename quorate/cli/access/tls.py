@@ -1,6 +1,6 @@
-"""`quorate tls ca|cert|show`: an authority for one cluster and certificates for its nodes.
+"""`quorate tls`: creates a certificate authority for a cluster and certificates for its nodes.
 
-The private key of the authority never has to be on a node; whoever has it can be any node.
+No node needs the authority's private key. Anyone who has that key can impersonate any node.
 """
 
 from __future__ import annotations
@@ -28,12 +28,18 @@ NODE_DAYS = 365
 
 
 def add(verbs: Commands) -> None:
-    """Declares the commands."""
+    """Adds the subcommands to the parser."""
     ca = leaf(
-        verbs, "ca", run_ca, "make the authority of one cluster: ca.crt and ca.key", ["--json"]
+        verbs,
+        "ca",
+        run_ca,
+        "create the certificate authority of a cluster: ca.crt and ca.key",
+        ["--json"],
     )
     _out(ca)
-    option(ca, "--days", scope="tls", type=_days, default=CA_DAYS, help=f"validity ({CA_DAYS})")
+    option(
+        ca, "--days", scope="tls", type=_days, default=CA_DAYS, help=f"validity in days ({CA_DAYS})"
+    )
     cert = leaf(verbs, "cert", run_cert, "issue the certificate of a node", ["--json"])
     option(
         cert, "--ca", scope="tls", default=".", help="folder with ca.crt and ca.key (this folder)"
@@ -43,20 +49,25 @@ def add(verbs: Commands) -> None:
         action="append",
         required=True,
         metavar="HOST:PORT",
-        help="the node's Raft address as the others know it (advertise); again for more than one",
+        help="the node's advertised Raft address; may be repeated",
     )
     cert.add_argument(
         "--name",
         action="append",
         default=[],
         metavar="HOST",
-        help="a further host name or IP address to put in, for tools that check it",
+        help="an additional host name or IP address, for tools that check it",
     )
     _out(cert)
     option(
-        cert, "--days", scope="tls", type=_days, default=NODE_DAYS, help=f"validity ({NODE_DAYS})"
+        cert,
+        "--days",
+        scope="tls",
+        type=_days,
+        default=NODE_DAYS,
+        help=f"validity in days ({NODE_DAYS})",
     )
-    show = leaf(verbs, "show", run_show, "print what a certificate says", ["--json"])
+    show = leaf(verbs, "show", run_show, "print the details of a certificate", ["--json"])
     show.add_argument("file", type=Path)
 
 
@@ -72,21 +83,21 @@ def _days(text: str) -> int:
 
 
 def run_ca(args: argparse.Namespace) -> int:
-    """quorate tls ca"""
+    """Runs `quorate tls ca`."""
     made = _library().make_authority(timedelta(days=args.days))
     folder = Path(args.out)
     crt, key = _write(made, folder / CA_CRT, folder / CA_KEY)
     text = (
-        f"{crt}  give it to every node\n"
-        f"{key}  keep it away from the nodes: whoever has it can be any of them\n"
-        f"next: quorate tls cert --ca {shlex.quote(str(folder))} --node HOST:PORT, for each node"
+        f"{crt}  give it to every node\n{key}  keep it away from the nodes: anyone who "
+        "has it can impersonate a node\nnext: quorate tls cert --ca "
+        f"{shlex.quote(str(folder))} --node HOST:PORT, for each node"
     )
     print_done(args, text, {"ca": str(crt), "key": str(key)})
     return 0
 
 
 def run_cert(args: argparse.Namespace) -> int:
-    """quorate tls cert"""
+    """Runs `quorate tls cert`."""
     library = _library()
     folder, ca = Path(args.out), Path(args.ca)
     if ca.is_file():
@@ -103,9 +114,8 @@ def run_cert(args: argparse.Namespace) -> int:
     copy = _copy_authority(folder / CA_CRT, authority_pem)
     flags = ["--raft-tls-ca", copy, "--raft-tls-cert", crt, "--raft-tls-key", key]
     text = (
-        f"{crt}\n{key}\n{copy}\n"
-        f"next: bring the three to {' and '.join(nodes)} and start it with\n"
-        f"  {shlex.join(map(str, flags))}"
+        f"{crt}\n{key}\n{copy}\nnext: copy these three files to {' and '.join(nodes)} and "
+        f"start the node with\n  {shlex.join(map(str, flags))}"
     )
     facts = {"nodes": nodes, "cert": str(crt), "key": str(key), "ca": str(copy)}
     print_done(args, text, facts)
@@ -114,18 +124,18 @@ def run_cert(args: argparse.Namespace) -> int:
 
 def _check_copy(path: Path, authority_pem: bytes) -> None:
     if path.exists() and path.read_bytes() != authority_pem:
-        raise UsageError(f"{path} is another authority's: choose another --out")
+        raise UsageError(f"{path} belongs to another authority: choose another --out")
 
 
 def _copy_authority(path: Path, authority_pem: bytes) -> Path:
-    """Beside the node's certificate, so that one folder is all that a node needs."""
+    """Copies ca.crt next to the node's certificate, so that the node needs only one folder."""
     if not path.exists():
         create(path, authority_pem, 0o644)
     return path
 
 
 def run_show(args: argparse.Namespace) -> int:
-    """quorate tls show"""
+    """Runs `quorate tls show`."""
     library = _library()
     certificate = library.read_certificate(_read(args.file))
     print_item(args, _facts(library, certificate))
@@ -152,7 +162,7 @@ def _library() -> Any:
         from . import certificates
     except ImportError as error:
         raise QuorateError(
-            f"{error}: install what issues certificates with pip install 'quorate[tls]'"
+            f"{error}: certificates need an extra package: pip install 'quorate[tls]'"
         ) from error
     return certificates
 
@@ -166,7 +176,7 @@ def _read(path: Path) -> bytes:
 
 
 def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
-    """Both or none, and never over something that a running cluster may depend on."""
+    """Writes both files or neither. It never overwrites a file, which a cluster may be using."""
     make_folder(crt.parent)
     for path in (crt, key):
         if path.exists():

@@ -1,4 +1,4 @@
-"""`quorate access ...`: whether the cluster asks for keys, and the keys."""
+"""`quorate access`: enable access control, and manage API keys and tenants."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ TENANT_COLUMNS = (
     "weight",
     "encrypted",
 )
-RATES = ("submissions_per_minute", "bytes_per_minute", "weight")  # quotas that no use is shown of
+RATES = ("submissions_per_minute", "bytes_per_minute", "weight")  # Quotas whose usage is not shown.
 QUOTA_FIELDS = {
     "jobs": "jobs",
     "running": "running",
@@ -56,62 +56,74 @@ QUEUES_SHOWN = 10
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    init = leaf(verbs, "init", run_init, "ask for keys from now on, and print the first one")
-    init.add_argument("--name", help="whose key it is")
+    """Adds the subcommands to the parser."""
+    init = leaf(verbs, "init", run_init, "require API keys from now on, and print the first key")
+    init.add_argument("--name", help="the name of the key's owner")
     init.add_argument(
         "--grace",
         type=seconds,
         help="how long requests without a key may still submit and run jobs (1h if workers are "
         "registered, else 0)",
     )
-    ask(verbs, "status", run_status, "whether keys are asked for, and whose key this is")
-    ask(verbs, "close", run_close, "end the grace: nothing is done without a key any more")
+    ask(verbs, "status", run_status, "show whether keys are required, and which key you are using")
+    ask(verbs, "close", run_close, "end the grace period, so that every request needs a key")
     ask(verbs, "list", run_list, "list the keys")
-    create = leaf(verbs, "create", run_create, "make a key, and print it")
-    create.add_argument("name", help="whose key it is")
+    create = leaf(verbs, "create", run_create, "create a key and print it")
+    create.add_argument("name", help="the name of the key's owner")
     create.add_argument("--role", choices=ROLES, required=True)
-    create.add_argument("--tenant", help="whose names are its own, and who knows nothing of others")
-    create.add_argument("--queues", help="the only queues that it is for, separated by commas")
     create.add_argument(
-        "--expires", type=seconds, help="how long it is good, e.g. 90d; else for ever"
+        "--tenant",
+        help=(
+            "restrict the key to this tenant, which has its own namespace and cannot see other "
+            "tenants"
+        ),
+    )
+    create.add_argument("--queues", help="restrict the key to these queues, separated by commas")
+    create.add_argument(
+        "--expires", type=seconds, help="how long the key is valid, e.g. 90d (no expiry)"
     )
     create.add_argument(
         "--payloads",
         choices=("yes", "no"),
-        help="whether it sees payloads, outputs and logs (no for viewers and operators)",
+        help=("whether the key may see payloads, outputs and logs (no for viewers and operators)"),
     )
-    ask(verbs, "tenants", run_tenants, "list the tenants, their quotas and what they use")
-    quotas = ask(
-        verbs, "quotas", run_quotas, "show how much a tenant may have, or change what is named"
-    )
+    ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
+    quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
     quotas.add_argument("tenant")
     for name, kind, told in (
-        ("jobs", _number, "pending at a time, or none for no bound, as with all of these"),
-        ("running", _number, "at a time; others wait"),
-        ("schedules", _number, "at a time"),
-        ("submissions", _number, "requests of each key a minute; a batch is one (1000)"),
-        ("bytes", size, "of all submissions a minute, such as 50MB"),
-        ("weight", _number, "how much it gets of shared workers, beside others (1)"),
+        (
+            "jobs",
+            _number,
+            "the maximum number of pending jobs; for every quota, none means no limit",
+        ),
+        ("running", _number, "the maximum number of running jobs; further jobs wait"),
+        ("schedules", _number, "the maximum number of schedules"),
+        (
+            "submissions",
+            _number,
+            "submission requests per key and minute; a batch counts as one (1000)",
+        ),
+        ("bytes", size, "submitted bytes per minute, such as 50MB"),
+        ("weight", _number, "the tenant's relative share of shared workers (1)"),
     ):
         quotas.add_argument(f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=told)
     encrypt = leaf(
-        verbs, "encrypt", run_encrypt, "encrypt what a tenant's jobs are given, return and write"
+        verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
     )
-    encrypt.add_argument("--off", action="store_true", help="leave what is new plain from now on")
+    encrypt.add_argument("--off", action="store_true", help="stop encrypting new data")
     delete = ask(
         verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
     )
     for parser in (encrypt, delete):
         parser.add_argument("tenant")
-    rotate = leaf(verbs, "rotate", run_rotate, "give a key another secret, and print it")
+    rotate = leaf(verbs, "rotate", run_rotate, "replace a key's secret, and print the new one")
     rotate.add_argument(
-        "--overlap", type=seconds, default=86_400.0, help="how long the old one stays good (1d)"
+        "--overlap", type=seconds, default=86_400.0, help="how long the old secret stays valid (1d)"
     )
     login.add(verbs)
-    revoke = ask(verbs, "revoke", run_revoke, "end a key at once")
+    revoke = ask(verbs, "revoke", run_revoke, "revoke a key immediately")
     for parser in (rotate, revoke):
-        parser.add_argument("id", help="of the key, as `quorate access list` shows it")
+        parser.add_argument("id", help="the key's id, as `quorate access list` shows it")
 
 
 def _or_none(kind: Callable[[str], int]) -> Callable[[str], int | None]:
@@ -120,48 +132,52 @@ def _or_none(kind: Callable[[str], int]) -> Callable[[str], int | None]:
 
 def _number(text: str) -> int:
     if not text.isdecimal() or int(text) == 0:
-        raise argparse.ArgumentTypeError(f"{text!r} is no bound: a number from 1 on, or none")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid limit: give a number of at least 1, or none"
+        )
     return int(text)
 
 
 def run_init(args: Namespace) -> int:
-    """quorate access init"""
+    """Runs `quorate access init`."""
     made = with_client(args, lambda client: client.access.init(name=args.name, grace=args.grace))
     print_key(args, made)
     if made.grace_until is not None:
         _note(
-            f"until {made.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may still submit "
-            "and run jobs: give workers and clients keys by then, or end it with `quorate access "
-            "close`"
+            f"until {made.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may "
+            "still submit and run jobs: give workers and clients keys by then, or end "
+            "this grace period earlier with `quorate access close`"
         )
     if made.workers:
         more = " ..." * (len(made.workers) > WORKERS_SHOWN)
         _note(
-            f"connected without a key: {', '.join(made.workers[:WORKERS_SHOWN])}{more}; `quorate "
-            "workers list` says who still is"
+            f"connected without a key: {', '.join(made.workers[:WORKERS_SHOWN])}{more}; "
+            "`quorate workers list` shows which workers still have none"
         )
-    _note("use it as QUORATE_KEY or with --key-file; `quorate access create` makes further ones")
+    _note(
+        "use the key as QUORATE_KEY or with --key-file; `quorate access create` creates more keys"
+    )
     return 0
 
 
 async def run_status(client: Client, args: Namespace) -> Shown:
-    """quorate access status"""
+    """Runs `quorate access status`."""
     return item(await client.access.status())
 
 
 async def run_close(client: Client, args: Namespace) -> Shown:
-    """quorate access close"""
+    """Runs `quorate access close`."""
     view = await client.access.close()
-    return done("nothing is done without a key any more", view)
+    return done("the grace period has ended: every request now needs a key", view)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate access list"""
+    """Runs `quorate access list`."""
     return rows(await client.access.keys(), COLUMNS)
 
 
 def run_create(args: Namespace) -> int:
-    """quorate access create"""
+    """Runs `quorate access create`."""
     queues = [] if args.queues is None else [part.strip() for part in args.queues.split(",")]
     if not all(queues):
         raise UsageError(f"--queues has an empty name: {args.queues!r}")
@@ -181,7 +197,7 @@ def run_create(args: Namespace) -> int:
 
 
 async def run_tenants(client: Client, args: Namespace) -> Shown:
-    """quorate access tenants"""
+    """Runs `quorate access tenants`."""
     found = plain(await client.access.tenants())
     shown = [
         {
@@ -195,7 +211,7 @@ async def run_tenants(client: Client, args: Namespace) -> Shown:
 
 
 async def run_quotas(client: Client, args: Namespace) -> Shown:
-    """quorate access quotas: those that are left out stay."""
+    """Runs `quorate access quotas`. Quotas that are not given stay unchanged."""
     from msgspec.structs import replace
 
     named = {
@@ -208,44 +224,44 @@ async def run_quotas(client: Client, args: Namespace) -> Shown:
 
 
 def run_encrypt(args: Namespace) -> int:
-    """quorate access encrypt"""
+    """Runs `quorate access encrypt`."""
     enabled = not args.off
     left = with_client(args, lambda client: client.access.encrypt(args.tenant, enabled=enabled))
-    told = f"payloads of {args.tenant} are {'encrypted' if enabled else 'plain'} from now on"
+    told = f"payloads of {args.tenant} are {'encrypted' if enabled else 'unencrypted'} from now on"
     print_done(args, told, {"name": args.tenant, "enabled": enabled})
     if left:
         names = ", ".join(left[:QUEUES_SHOWN]) + ", ..." * (len(left) > QUEUES_SHOWN)
         complain(
-            f"still plain: {names}; a queue with a dot in its name is encrypted with `quorate "
-            "access encrypt` and what stands before the dot"
+            f"still unencrypted: {names}; to encrypt a queue with a dot in its name, run "
+            "`quorate access encrypt` with the part before the dot"
         )
     return 0
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
-    """quorate access delete"""
+    """Runs `quorate access delete`."""
     await client.access.delete_tenant(args.tenant)
     told = (
-        f"tenant {args.tenant} is deleted: if its payloads were encrypted, take its line out of "
-        "encryption_key_file, so that no backup gives them back"
+        f"tenant {args.tenant} is deleted: if its payloads were encrypted, remove its "
+        "line from encryption_key_file, so that they cannot be recovered from a backup"
     )
     return done(told, {"name": args.tenant, "deleted": True})
 
 
 def run_rotate(args: Namespace) -> int:
-    """quorate access rotate"""
+    """Runs `quorate access rotate`."""
     made = with_client(args, lambda client: client.access.rotate(args.id, overlap=args.overlap))
     return print_key(args, made)
 
 
 async def run_revoke(client: Client, args: Namespace) -> Shown:
-    """quorate access revoke"""
+    """Runs `quorate access revoke`."""
     await client.access.revoke(args.id)
     return done(f"key {args.id} is revoked", {"id": args.id, "revoked": True})
 
 
 def print_key(args: Namespace, made: NewKey) -> int:
-    """The key alone on stdout, so that it can go into a file."""
+    """Prints a new key. Only the key goes to stdout, so that it can be redirected to a file."""
     if getattr(args, "json", False):
         print_item(args, plain(made))
         return 0

@@ -1,1 +1,1 @@
-"""Commands about the cluster as a whole: its nodes, workers and figures."""
+"""The commands for the cluster as a whole: nodes, workers, scaling, statistics and forecasts."""

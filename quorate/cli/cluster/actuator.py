@@ -1,7 +1,7 @@
-"""Keeps pools of workers as large as they have to be: runs a command that starts and stops them.
+"""The autoscaler behind `quorate scaling run`, which runs a user's command to resize worker pools.
 
-Up at once, down only after a calm time. Who leaves is told to finish first, and the command learns
-the names.
+It scales up at once, and scales down only after a cooldown. Workers that are to leave are drained
+first, and the command receives their names.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 PLACES = ("pool", "workers", "released")
-REPEAT_SECONDS = 60.0  # a command is run again while it has not had its effect
+REPEAT_SECONDS = 60.0  # The command is repeated at this interval until it takes effect.
 COMMAND_SECONDS = 600.0
 _PLACE = re.compile(r"\{(\w+)\}")
 
 
 class Bounds(NamedTuple):
-    """Of each pool. `step`: so many workers more or fewer at a time; 0: any number."""
+    """The scaling limits of each pool. `step` is the largest change at a time, or 0 for no limit.
+    `calm_seconds` is the cooldown before scaling down."""
 
     minimum: int = 0
     maximum: int = 100
@@ -38,8 +39,8 @@ class Bounds(NamedTuple):
 
 
 class Command:
-    """Words with places for texts. These are put in after the words were told apart, so that a text
-    is never more than an argument, whatever is in it."""
+    """A command line with placeholders. They are filled in after the line is split into words, so a
+    value can never become more than one argument."""
 
     def __init__(self, text: str) -> None:
         try:
@@ -57,7 +58,7 @@ class Command:
         return [_PLACE.sub(lambda place: texts[place[1]], word) for word in self._words]
 
     async def run(self, **texts: str) -> bool:
-        """Whether it has succeeded. What it prints is shown."""
+        """Runs the command with its output passed through, and returns whether it succeeded."""
         words = self.words(texts)
         try:
             process = await asyncio.create_subprocess_exec(*words, stdin=asyncio.subprocess.DEVNULL)
@@ -68,7 +69,7 @@ class Command:
             async with asyncio.timeout(COMMAND_SECONDS):
                 code = await process.wait()
         except TimeoutError:
-            complain(f"{words[0]} has not ended in {COMMAND_SECONDS:.0f} s, and was killed")
+            complain(f"{words[0]} did not finish within {COMMAND_SECONDS:.0f} s, and was killed")
             return False
         finally:
             if process.returncode is None:
@@ -76,24 +77,25 @@ class Command:
                 await process.wait()
         if code:
             end = f"failed with exit code {code}" if code > 0 else f"was ended by signal {-code}"
-            complain(f"{words[0]} {end}; it is run again")
+            complain(f"{words[0]} {end}; it will be retried")
         return code == 0
 
 
 class Size:
-    """How large one pool shall be."""
+    """Tracks the target size of one pool. `told` is the size last passed to the command."""
 
     def __init__(self, bounds: Bounds, present: int, now_s: float) -> None:
         self._bounds = bounds
-        self._wanted = deque([(now_s, present)])  # the largest last times, falling
+        self._wanted = deque([(now_s, present)])  # Sliding-window maxima, in decreasing order.
         self.told = present
         self.told_s = float("-inf")
-        self.is_new = True  # who saw to the pool before may not have come to tell its command
-        self.is_leaving = False  # some were released, and no command could be told yet
+        # A previous autoscaler may have drained workers without running its command.
+        self.is_new = True
+        self.is_leaving = False  # Workers were drained, and the command has not yet succeeded.
 
     def next(self, wanted: int, now_s: float) -> int:
-        """As many as were wanted at any time of the last calm while, one step at most from what
-        was told last."""
+        """Returns the largest size wanted during the cooldown, limited to the bounds and to one
+        step from the last size."""
         bounds, times = self._bounds, self._wanted
         while times and times[-1][1] <= wanted:
             times.pop()
@@ -106,7 +108,7 @@ class Size:
 
 
 class Actuator:
-    """Looks at the pools again and again. A command that takes long holds up its own pool only."""
+    """Polls the pools and resizes them. A slow command delays only its own pool."""
 
     def __init__(
         self,
@@ -127,7 +129,7 @@ class Actuator:
         self._worker_slots = worker_slots
         self._every_s = every_seconds
         self._turns = Turns(client, every_seconds)
-        self._seen: set[str] = set()  # pools that the cluster knew
+        self._seen: set[str] = set()  # Pools that the cluster has reported.
         self._sizes: dict[str, Size] = {}
         self._fitting: dict[str, asyncio.Task[None]] = {}
 
@@ -137,7 +139,7 @@ class Actuator:
                 try:
                     await self.look()
                 except QuorateError as error:
-                    complain(f"pools stay as they are: {error}")
+                    complain(f"pools were not resized: {error}")
                 await asyncio.sleep(self._every_s)
         finally:
             for task in self._fitting.values():
@@ -146,7 +148,8 @@ class Actuator:
             await self._turns.leave()
 
     async def look(self) -> None:
-        """All pools side by side. Those that are not done by the next time go on."""
+        """Checks all pools once and resizes them concurrently. A resize that outlasts the polling
+        interval continues in the background."""
         asked = [await self._view(name) for name in self._pools]
         for view in asked or await self._views(None):
             if view is None:
@@ -165,8 +168,8 @@ class Actuator:
         )
 
     async def _view(self, name: str) -> PoolView | None:
-        """One that nobody has seen yet has no workers: the smallest number is a beginning. None: it
-        stays as it is. Raises Unavailable."""
+        """Returns a pool's state, or None to leave the pool unchanged. A pool that was never seen
+        counts as empty, so that it grows to the minimum. Raises Unavailable."""
         try:
             found = (await self._views(name))[0]
         except Unavailable:
@@ -176,13 +179,13 @@ class Actuator:
                 if name not in self._sizes:
                     complain(str(error))
                 return PoolView(name)
-            complain(f"{name} stays as it is: {error}")
+            complain(f"{name} was not resized: {error}")
             return None
         self._seen.add(name)
         return found
 
     def _size(self, view: PoolView, is_ours: bool) -> int:
-        """How many workers there shall be. Who stands by remembers what was wanted, too."""
+        """Returns the pool's target size. A standby autoscaler also tracks demand."""
         now_s = asyncio.get_running_loop().time()
         size = self._sizes.get(view.pool)
         if size is None:
@@ -195,7 +198,7 @@ class Actuator:
         try:
             await self._change(view, workers)
         except QuorateError as error:
-            complain(f"{view.pool} stays as it is: {error}")
+            complain(f"{view.pool} was not resized: {error}")
 
     async def _change(self, view: PoolView, workers: int) -> None:
         size = self._sizes[view.pool]
@@ -208,7 +211,7 @@ class Actuator:
                 return
             now_s = asyncio.get_running_loop().time()
             if workers == size.told and now_s < size.told_s + REPEAT_SECONDS:
-                return  # they are on their way
+                return  # The last command may still take effect.
         size.is_leaving |= workers < view.workers
         released = await self._release(view, workers)
         why = f" ({view.why})" if view.why else ""
@@ -219,11 +222,12 @@ class Actuator:
             size.is_leaving = False
 
     async def _release(self, view: PoolView, keep: int) -> str:
-        """The names of all who leave. For a pool that grows a key is enough that may only look."""
+        """Drains all but `keep` workers, and returns the names of all draining workers. A read-only
+        key is enough unless the pool shrinks."""
         try:
             left = await self._client.workers.release(view.pool, keep=keep)
         except NotFound:
-            return ""  # nobody is there
+            return ""  # The pool has no workers.
         except AccessDenied:
             if keep < view.workers:
                 raise

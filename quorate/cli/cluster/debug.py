@@ -1,4 +1,4 @@
-"""`quorate debug`: what to look at, or to send to somebody, when a cluster misbehaves."""
+"""`quorate debug`: collects diagnostics from the nodes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from ..output import print_done
 
 
 def add(verbs: Commands) -> None:
-    """Declares the commands."""
-    bundle = leaf(verbs, "bundle", run_bundle, "collect what every node knows of itself in a file")
-    bundle.add_argument("file", nargs="?", help="quorate-debug-<time>.tar.gz if not given")
+    """Adds the subcommands to the parser."""
+    bundle = leaf(verbs, "bundle", run_bundle, "save the diagnostics of every node in one archive")
+    bundle.add_argument(
+        "file", nargs="?", help="the archive to create (quorate-debug-<time>.tar.gz)"
+    )
 
 
 def run_bundle(args: argparse.Namespace) -> int:
-    """quorate debug bundle. It failed if no node at all gave an answer."""
+    """Runs `quorate debug bundle`, which fails only if no node responded."""
     path = args.file or time.strftime("quorate-debug-%Y%m%d-%H%M%S.tar.gz", time.gmtime())
     manifest = with_client(args, lambda client: client.debug.save(path))
     nodes = manifest["nodes"]

@@ -14,20 +14,28 @@ if TYPE_CHECKING:
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run)
     for flag, text, more in (
-        ("--hours", "how far to look (12)", {"type": float, "default": 12.0}),
-        ("--workers", "as if so many workers were there", {"type": int}),
-        ("--pool", "the same for one pool: gpu=3; repeatable", {"action": "append"}),
-        ("--without", "as if queue:mail, task:x or schedule:y had no jobs", {"action": "append"}),
-        ("--limit", "so many queues and runs at most (100)", {"type": int, "default": 100}),
+        ("--hours", "how many hours to look ahead (12)", {"type": float, "default": 12.0}),
+        ("--workers", "assume this number of workers", {"type": int}),
+        (
+            "--pool",
+            "assume this number of workers in one pool, e.g. gpu=3; may be repeated",
+            {"action": "append"},
+        ),
+        (
+            "--without",
+            "leave out the jobs of queue:NAME, task:NAME or schedule:ID",
+            {"action": "append"},
+        ),
+        ("--limit", "the maximum number of queues and runs (100)", {"type": int, "default": 100}),
     ):
         option(parser, flag, scope="forecast", help=text, **more)
 
 
 def run(args: argparse.Namespace) -> int:
-    """quorate forecast"""
+    """Runs `quorate forecast`."""
     pools = dict(map(_pool, args.pool or ()))
     asked = {"workers": args.workers, "pools": pools, "without": args.without or ()}
     found = with_client(
@@ -44,17 +52,17 @@ def run(args: argparse.Namespace) -> int:
 def _pool(text: str) -> tuple[str, int]:
     name, _, count = text.rpartition("=")
     if not name or not count.isdecimal():
-        raise UsageError(f"--pool takes a name and a number, as gpu=3, not {text!r}")
+        raise UsageError(f"--pool takes a name and a number, such as gpu=3, not {text!r}")
     return name, int(count)
 
 
 def lines(found: ForecastAnswer) -> list[str]:
-    """The answer in sentences, with times as on this computer."""
+    """Formats the forecast as lines of text, in local time."""
     now = found.at or datetime.now().astimezone()
     told = [f"{_named(each)}: {_run(each, now)}" for each in found.runs]
     told += [f"queue {each.queue}: {_queue(each, now)}" for each in found.queues]
     if not told:
-        told = ["nothing waits, and nothing is known to come"]
+        told = ["no jobs are waiting or expected"]
     return [*told, "", *(f"assumed: {each}" for each in found.assumed)]
 
 
@@ -64,9 +72,9 @@ def _queue(queue: QueueForecast, now: datetime) -> str:
     elif queue.growth_per_hour is not None and queue.growth_per_hour > 0:
         told = f"grows by {queue.growth_per_hour:,.0f} jobs an hour"
     elif queue.unsure and queue.growth_per_hour is None:
-        told = "nobody can know when it is empty"
+        told = "cannot predict when it will be empty"
     else:
-        told = f"still has {queue.jobs_at_end:,} jobs at the end"
+        told = f"still has {queue.jobs_at_end:,} jobs at the end of the forecast"
     if queue.waiting_jobs:
         told += f", {queue.waiting_jobs:,} wait now"
     if queue.held_by and queue.empty_at is None:
@@ -93,7 +101,7 @@ def _run(run: RunForecast, now: datetime) -> str:
     elif run.in_time is False:
         told = "does not end in time"
     else:
-        told = "nobody can know when it ends" if run.unsure else "ends later than this looks"
+        told = "cannot predict when it ends" if run.unsure else "ends after the forecast period"
     if run.more_slots:
         told += f"; in time with {_slots(run.more_slots)}"
     return _with(told, run.unsure)
@@ -108,7 +116,7 @@ def _slots(count: int) -> str:
 
 
 def _clock(at: datetime, now: datetime) -> str:
-    """With the day, where it is another one."""
+    """Formats a local time, with the weekday unless it is today."""
     local, today = at.astimezone(), now.astimezone().date()
     return f"{local:%H:%M}" if local.date() == today else f"{local:%a %H:%M}"
 

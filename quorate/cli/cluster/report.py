@@ -24,12 +24,12 @@ MONEY = {
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run)
     for flag, kind, default, text in (
-        ("--by", By, "task", "a row for each of them"),
-        ("--span", Span, "day", "the last 24 hours, 7 days or 30"),
-        ("--order", Order, None, "what comes first (jobs; with --cost: cost)"),
+        ("--by", By, "task", "what to group the rows by (task)"),
+        ("--span", Span, "day", "the period: the last 24 hours, 7 days or 30 days"),
+        ("--order", Order, None, "the sort order (jobs; with --cost: cost)"),
     ):
         choices = get_args(kind)
         option(parser, flag, scope="report", choices=choices, default=default, help=text)
@@ -38,17 +38,26 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--cost",
         scope="report",
         action="store_true",
-        help="what jobs cost by the --price of their workers, and what of it was wasted on "
-        "attempts that failed or were lost",
+        help=(
+            "show the cost of jobs, based on their workers' --price, and how much of it was "
+            "spent on failed or lost attempts"
+        ),
     )
     option(
-        parser, "--limit", scope="report", type=int, default=100, help="at most so many rows (100)"
+        parser,
+        "--limit",
+        scope="report",
+        type=int,
+        default=100,
+        help="the maximum number of rows (100)",
     )
-    option(parser, "--csv", scope="report", action="store_true", help="for a spreadsheet")
+    option(
+        parser, "--csv", scope="report", action="store_true", help="print CSV, for a spreadsheet"
+    )
 
 
 def run(args: argparse.Namespace) -> int:
-    """quorate report"""
+    """Runs `quorate report`."""
     import msgspec
 
     asked = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}

@@ -1,4 +1,4 @@
-"""`quorate scaling`: how many workers each pool needs, and a command that sees to it."""
+"""`quorate scaling`: shows how many workers each pool needs, or runs the autoscaler."""
 
 from __future__ import annotations
 
@@ -20,40 +20,56 @@ EVERY_SECONDS = 5.0
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command, and its one verb."""
+    """Adds the command and its `run` subcommand."""
     _add_target(command(parser, run))
     verbs = parser.add_subparsers(title="verbs", metavar="VERB")
-    told = "run a command whenever a pool needs more or fewer workers, until a signal"
-    work = leaf(verbs, "run", run_actuator, told)
+    description = (
+        "autoscale: keep running, and call a command whenever a pool needs more or fewer workers"
+    )
+    work = leaf(verbs, "run", run_actuator, description)
     _add_target(work)
     option(
         work,
         "--command",
         scope="scaling",
         required=True,
-        help="run without a shell, as './scale.sh {pool} {workers}'. It is told how many shall be "
-        "there, perhaps again; {released}: names of those that finish and leave, by commas",
+        help=(
+            "the command, run without a shell, e.g. './scale.sh {pool} {workers}'. {workers} "
+            "is the target size, and may be passed repeatedly. {released} lists the draining "
+            "workers, separated by commas"
+        ),
     )
-    option(work, "--pool", scope="scaling", action="append", help="only this; may be repeated")
+    option(
+        work,
+        "--pool",
+        scope="scaling",
+        action="append",
+        help="scale only this pool; may be repeated",
+    )
     for flag, kind, default, text in (
-        ("--min", int, 0, "workers of a pool, at least (0)"),
-        ("--max", int, 100, "workers of a pool, at most (100)"),
-        ("--step", int, 0, "so many more or fewer at a time; 0: any number (0)"),
-        ("--calm", seconds, 600.0, "fewer only after so long without need of them (10min)"),
-        ("--every", seconds, EVERY_SECONDS, "how often to look (5s)"),
+        ("--min", int, 0, "the minimum number of workers per pool (0)"),
+        ("--max", int, 100, "the maximum number of workers per pool (100)"),
+        ("--step", int, 0, "the largest change in workers at a time; 0 for no limit (0)"),
+        (
+            "--calm",
+            seconds,
+            600.0,
+            "cooldown: scale down only after demand has been lower for this long (10min)",
+        ),
+        ("--every", seconds, EVERY_SECONDS, "the polling interval (5s)"),
     ):
         option(work, flag, scope="scaling", type=kind, default=default, help=text)
 
 
 def _add_target(parser: argparse.ArgumentParser) -> None:
-    told = "no job shall wait for longer; else as the cluster has it set (60s)"
-    option(parser, "--target", scope="scaling", type=seconds, help=told)
-    told = "of a worker, for pools that have never had one (16)"
-    option(parser, "--worker-slots", scope="scaling", type=int, help=told)
+    description = "the longest time that a job should wait (the cluster's setting, 60s)"
+    option(parser, "--target", scope="scaling", type=seconds, help=description)
+    description = "the slots per worker to assume for pools that never had a worker (16)"
+    option(parser, "--worker-slots", scope="scaling", type=int, help=description)
 
 
 def run(args: argparse.Namespace) -> int:
-    """quorate scaling"""
+    """Runs `quorate scaling`."""
     asked = {"target_seconds": args.target, "worker_slots": args.worker_slots}
     found = with_client(args, lambda client: client.scaling.get(**asked))
     print_rows(args, plain(found), COLUMNS)
@@ -61,7 +77,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def run_actuator(args: argparse.Namespace) -> int:
-    """quorate scaling run"""
+    """Runs `quorate scaling run`."""
     import asyncio
     import signal
 
@@ -70,7 +86,7 @@ def run_actuator(args: argparse.Namespace) -> int:
     if not 0 <= args.min <= args.max:
         raise UsageError("--min must be from 0 to --max")
     if args.step < 0 or not args.every:
-        raise UsageError("--step must not be negative, and --every not be 0")
+        raise UsageError("--step must not be negative, and --every must not be 0")
     words = Command(args.command)
     bounds = Bounds(args.min, args.max, args.step, args.calm)
 

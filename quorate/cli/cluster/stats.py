@@ -10,12 +10,12 @@ from ..output import print_item, print_json, print_records, wants_json
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """quorate stats"""
+    """Runs `quorate stats`."""
     view = with_client(args, lambda client: client.stats())
     if wants_json(args):
         print_json(view)

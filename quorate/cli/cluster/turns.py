@@ -1,5 +1,5 @@
-"""Of several `quorate scaling run` for one pool one sees to it, and the others stand by: two that
-remember different hours would undo what each other does."""
+"""Elects one active `quorate scaling run` per pool, while the others stand by. Two autoscalers with
+different demand histories would undo each other's changes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from ..output import complain
 if TYPE_CHECKING:
     from ...clients.client import Client
 
-TTL_SECONDS = 30.0  # so long after one has died the next one takes over
-RENEWALS = 3  # within that time
+TTL_SECONDS = 30.0  # A standby takes over this long after the active one dies.
+RENEWALS = 3  # per TTL
 LEAVE_SECONDS = 5.0
 
 
@@ -32,18 +32,19 @@ def lock_of(pool: str) -> str:
 
 
 class Turns:
-    """A lock of the cluster for each pool."""
+    """Holds one cluster lock for each pool that this autoscaler manages."""
 
     def __init__(self, client: Client, every_seconds: float) -> None:
         self._client = client
         self._ttl_s = min(max(TTL_SECONDS, RENEWALS * every_seconds), TTL_SECONDS_MAX)
         self._owner = f"scaling run {socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
-        self._renewed_s: dict[str, float] = {}  # those that are ours
-        self._asked: set[str] = set()  # those that may be, as an answer can be lost
-        self._told: set[str] = set()  # pools of others
+        self._renewed_s: dict[str, float] = {}  # When each lock that we hold was last renewed.
+        self._asked: set[str] = set()  # Locks that we may hold, since a response can be lost.
+        self._warned: set[str] = set()  # Pools for which a warning was printed.
 
     async def is_ours(self, pool: str) -> bool:
-        """Takes the lock or renews it. Raises Unavailable."""
+        """Acquires or renews the pool's lock, and returns whether to manage the pool. Raises
+        Unavailable."""
         now_s = asyncio.get_running_loop().time()
         if now_s < self._renewed_s.get(pool, float("-inf")) + self._ttl_s / RENEWALS:
             return True
@@ -56,17 +57,24 @@ class Turns:
         except QuorateError as error:
             self._asked.discard(pool)
             if isinstance(error, Conflict) and error.code == "locked":
-                self._tell(pool, f"{pool}: stands by, as another one sees to this pool ({error})")
+                self._warn_once(
+                    pool,
+                    f"{pool}: standing by, because another autoscaler manages this pool ({error})",
+                )
                 return False
-            # An older cluster, or a key that may only look: as good as it gets.
-            self._tell(pool, f"{pool}: another one may see to this pool as well: {error}")
+            # An older cluster or a read-only key cannot lock, so continue without the lock.
+            self._warn_once(
+                pool,
+                f"{pool}: could not lock this pool, so another autoscaler may manage it as "
+                f"well: {error}",
+            )
             return True
         self._renewed_s[pool] = now_s
-        self._told.discard(pool)
+        self._warned.discard(pool)
         return True
 
     async def leave(self) -> None:
-        """The next one need not wait until the locks end."""
+        """Releases the locks, so that a standby need not wait for them to expire."""
         locks = [lock_of(pool) for pool in self._asked]
         self._asked.clear()
         self._renewed_s.clear()
@@ -75,7 +83,7 @@ class Turns:
                 releases = (self._client.locks.release(lock, self._owner) for lock in locks)
                 await asyncio.gather(*releases, return_exceptions=True)
 
-    def _tell(self, pool: str, text: str) -> None:
-        if pool not in self._told:
-            self._told.add(pool)
+    def _warn_once(self, pool: str, text: str) -> None:
+        if pool not in self._warned:
+            self._warned.add(pool)
             complain(text)

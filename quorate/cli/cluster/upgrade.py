@@ -1,4 +1,4 @@
-"""`quorate cluster upgrade`: the last step of a rolling upgrade, and the one without a way back."""
+"""`quorate cluster upgrade`: raises the feature level, the irreversible last step of an upgrade."""
 
 from __future__ import annotations
 
@@ -13,28 +13,32 @@ if TYPE_CHECKING:
 
 
 def add(verbs: Commands) -> None:
-    """Declares the command among those of `cluster`."""
+    """Adds the `upgrade` subcommand to `quorate cluster`."""
     parser = ask(
-        verbs, "upgrade", run, "use what the nodes' new release brought; older ones are shut out"
+        verbs,
+        "upgrade",
+        run,
+        "raise the feature level to enable the new release's features; older releases "
+        "can then no longer join",
     )
     option(
         parser,
         "--to",
         scope="upgrade",
         type=int,
-        help="feature level; without it the highest that any node knows",
+        help="the feature level (the highest that any node supports)",
     )
     option(
         parser,
         "--dry-run",
         scope="upgrade",
         action="store_true",
-        help="only say whether all nodes are ready for it",
+        help="only check whether all nodes are ready",
     )
 
 
 async def run(client: Client, args: Namespace) -> Shown:
-    """quorate cluster upgrade"""
+    """Runs `quorate cluster upgrade`."""
     answer = await client.upgrade(args.to, dry_run=args.dry_run)
     return done(_sentence(answer), answer)
 

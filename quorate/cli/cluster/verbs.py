@@ -1,4 +1,4 @@
-"""`quorate cluster|workers|stats`: the health of the whole."""
+"""`quorate cluster`: status, membership, leadership, overload and clock of the cluster."""
 
 from __future__ import annotations
 
@@ -29,28 +29,34 @@ PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused",
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    ask(verbs, "status", run_status, "members, leader, term")
+    """Adds the subcommands to the parser."""
+    ask(verbs, "status", run_status, "show the members, the leader and the Raft term")
     transfer = ask(verbs, "transfer", run_transfer, "hand leadership to another node")
     option(
         transfer,
         "--to",
         scope="transfer",
-        help="the node to lead; without it the most advanced follower",
+        help="the new leader (the most up-to-date follower)",
     )
-    ask(verbs, "members", run_members, "who belongs to the cluster, and who votes")
-    add = ask(verbs, "add", run_add, "let a node in and wait until it votes")
+    ask(verbs, "members", run_members, "list the members, and whether each is a voter or a learner")
+    add = ask(verbs, "add", run_add, "add a node, and wait until it is a voter")
     add.add_argument("id", help="host:port under which the other nodes reach it")
-    option(add, "--learner", scope="add", action="store_true", help="a copy that never votes")
-    remove = ask(verbs, "remove", run_remove, "take a node out for good")
+    option(add, "--learner", scope="add", action="store_true", help="add a non-voting replica")
+    remove = ask(verbs, "remove", run_remove, "remove a node permanently")
     remove.add_argument("id")
-    replace = ask(verbs, "replace", run_replace, "add a node, wait until it votes, remove another")
-    replace.add_argument("old", help="the member that goes, running or not")
-    replace.add_argument("new", help="the node that comes; start it with --join")
+    replace = ask(
+        verbs, "replace", run_replace, "add a node, wait until it is a voter, then remove another"
+    )
+    replace.add_argument("old", help="the member to remove, whether or not it is running")
+    replace.add_argument("new", help="the node to add; start it with --join")
     for parser, what in (
-        (add, "how long it may take to catch up"),
-        (remove, "how long the others may come no further in fetching its finished jobs"),
-        (replace, "how long the new node, and then the history, may come no further"),
+        (add, "how long the node may take to catch up"),
+        (remove, "give up if copying the node's finished jobs to the others stalls for this long"),
+        (
+            replace,
+            "give up if the new node's catch-up, or copying the finished jobs, stalls for "
+            "this long",
+        ),
     ):
         option(
             parser,
@@ -66,45 +72,49 @@ def add(verbs: Commands) -> None:
             "--force",
             scope="members",
             action="store_true",
-            help="if the others cannot fetch the finished jobs that only it has, lose them",
+            help="remove the node even if finished jobs that only it has are lost",
         )
     upgrade.add(verbs)
-    backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of all of it"))
-    busy = ask(verbs, "overload", run_overload, "what the leader does less of, as it is busy")
+    backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
+    busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")
     option(
         busy,
         "--stage",
         scope="overload",
         choices=("auto", "0", "1", "2", "3"),
-        help="decide it: 1 holds back priorities 8 to 10, 2 slows queries of finished jobs, too, 3 "
-        "refuses new jobs; auto: the leader decides",
+        help=(
+            "force a stage: 1 holds back priorities 8 to 10, 2 also slows queries of "
+            "finished jobs, 3 refuses new jobs; auto lets the leader decide"
+        ),
     )
-    clock = ask(verbs, "clock", run_clock, "the leader's clock, and how far the others' are off")
+    clock = ask(
+        verbs, "clock", run_clock, "show the leader's clock and the clock skew of the other nodes"
+    )
     option(
         clock,
         "--accept",
         scope="clock",
         action="store_true",
-        help="follow the leader's wall clock although it was refused",
+        help="accept the leader's wall clock, although the cluster has rejected it",
     )
     option(
         clock,
         "--correct",
         scope="clock",
         action="store_true",
-        help="set the cluster's time, which ran ahead, back to the leader's wall clock",
+        help="if the cluster's time ran ahead, set it back to the leader's wall clock",
     )
     option(
         clock,
         "--dry-run",
         scope="clock",
         action="store_true",
-        help="with --correct: only say what it would do",
+        help="with --correct: show the correction, and change nothing",
     )
 
 
 async def run_status(client: Client, args: Namespace) -> Shown:
-    """quorate cluster status"""
+    """Runs `quorate cluster status`."""
     view = await client.transport.json("GET", "/v1/cluster")
     return item(view) if wants_json(args) else partial(_print_status, view)
 
@@ -126,13 +136,13 @@ def _is_table(value: Any) -> bool:
 
 
 async def run_members(client: Client, args: Namespace) -> Shown:
-    """quorate cluster members"""
+    """Runs `quorate cluster members`."""
     found = await client.transport.json("GET", "/v1/cluster/members")
     return rows(found["members"], MEMBER_COLUMNS)
 
 
 async def run_add(client: Client, args: Namespace) -> Shown:
-    """quorate cluster add"""
+    """Runs `quorate cluster add`."""
     try:
         await client.members.add(args.id, learner=args.learner)
     except Conflict as error:
@@ -146,14 +156,14 @@ async def run_add(client: Client, args: Namespace) -> Shown:
 
 
 async def run_remove(client: Client, args: Namespace) -> Shown:
-    """quorate cluster remove"""
+    """Runs `quorate cluster remove`."""
     removal = client.members.remove(args.id, timeout=args.timeout, on_risk=UpgradeProgress())
     await _or_by_force(args, client, args.id, removal)
     return done(f"removed {args.id}", {"id": args.id, "removed": True})
 
 
 async def run_replace(client: Client, args: Namespace) -> Shown:
-    """quorate cluster replace"""
+    """Runs `quorate cluster replace`."""
     removal = client.members.replace(
         args.old, args.new, args.timeout, on_risk=UpgradeProgress(), on_silence=complain
     )
@@ -164,7 +174,8 @@ async def run_replace(client: Client, args: Namespace) -> Shown:
 async def _or_by_force(
     args: Namespace, client: Client, member_id: str, removal: Awaitable[object]
 ) -> None:
-    """With --force a member goes also when finished jobs are lost with it; says which."""
+    """Awaits the removal. With --force, removes the member even if finished jobs are lost, and
+    reports the loss."""
     try:
         await removal
     except HistoryAtRisk as risk:
@@ -175,7 +186,7 @@ async def _or_by_force(
 
 
 class UpgradeProgress:
-    """Says on stderr what is waited for, and how far it is."""
+    """Prints on stderr the progress of copying a leaving member's history to the other nodes."""
 
     def __init__(self) -> None:
         self._entries = self._percent = 0
@@ -187,11 +198,11 @@ class UpgradeProgress:
         percent = 100 * (self._entries - risk.entries) // max(self._entries, 1)
         if percent > self._percent:
             self._percent = percent
-            complain(f"the others have fetched {percent} % of it")
+            complain(f"the other nodes have fetched {percent} % of the history")
 
 
 async def run_transfer(client: Client, args: Namespace) -> Shown:
-    """quorate cluster transfer"""
+    """Runs `quorate cluster transfer`."""
     answer = await client.transfer_leadership(args.to)
     leader = answer.get("leader") or answer.get("leader_id")
     if isinstance(leader, Mapping):
@@ -200,18 +211,18 @@ async def run_transfer(client: Client, args: Namespace) -> Shown:
 
 
 async def run_overload(client: Client, args: Namespace) -> Shown:
-    """quorate cluster overload"""
+    """Runs `quorate cluster overload`."""
     if args.stage is None:
         return item(await client.overload.get())
     return item(await client.overload.set(None if args.stage == "auto" else int(args.stage)))
 
 
 async def run_clock(client: Client, args: Namespace) -> Shown:
-    """quorate cluster clock"""
+    """Runs `quorate cluster clock`."""
     if args.correct:
         return await _correct_clock(client, args)
     if args.dry_run:
-        raise UsageError("--dry-run belongs to --correct")
+        raise UsageError("--dry-run requires --correct")
     if args.accept:
         view = plain(await client.clock.accept())
     else:
@@ -230,7 +241,7 @@ def _print_clock(view: dict[str, Any], args: Namespace) -> None:
 
 async def _correct_clock(client: Client, args: Namespace) -> Shown:
     if args.accept:
-        raise UsageError("--correct accepts the clock by itself: leave --accept out")
+        raise UsageError("--correct already accepts the clock: omit --accept")
     view = await client.clock.correct(dry_run=args.dry_run)
 
     def show(args: Namespace) -> None:
@@ -246,4 +257,4 @@ def _correction(view: ClockCorrectionView) -> str:
         return f"time was set back by {view.ahead_seconds:.0f} s"
     if view.dry_run and view.ahead_seconds:
         return f"time would be set back by {view.ahead_seconds:.0f} s"
-    return "nothing to set back: the cluster's time is that of the leader's clock"
+    return "nothing to set back: the cluster's time matches the leader's clock"

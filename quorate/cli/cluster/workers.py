@@ -1,4 +1,4 @@
-"""`quorate workers ...`: who runs jobs."""
+"""`quorate workers`: list and drain workers."""
 
 from __future__ import annotations
 
@@ -19,34 +19,42 @@ COLUMNS = (
     *("worker_id", "name", "status", "release", "slots", "running", "queues", "last_seen_at"),
     "note",
 )
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 RELEASE_COLUMNS = ("release", "workers", "draining", "slots", "running", "waiting")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     ask(verbs, "list", run_list, "list workers")
-    ask(verbs, "releases", run_releases, "count workers, and jobs that wait, by release")
-    drain = ask(verbs, "drain", run_drain, "let a worker finish what it runs and leave")
+    ask(verbs, "releases", run_releases, "count workers and waiting jobs by release")
+    drain = ask(verbs, "drain", run_drain, "let a worker finish its running jobs and exit")
     drain.add_argument("id", nargs="?")
-    leave = ask(verbs, "release", run_release, "let some workers of a pool finish and leave")
-    leave.add_argument("pool", help="as `quorate scaling` calls it")
+    leave = ask(verbs, "release", run_release, "drain some workers of a pool, to scale it down")
+    leave.add_argument("pool", help="the pool's name, as `quorate scaling` shows it")
     many = leave.add_mutually_exclusive_group()
-    many.add_argument("--count", type=int, help="how many: those that lose least (1)")
-    many.add_argument("--keep", type=int, help="all but so many; tells also who leaves already")
-    release = "in place of an id: all of this release, once no job waits for it"
+    many.add_argument(
+        "--count",
+        type=int,
+        help="how many workers to drain, starting with those that lose the least work (1)",
+    )
+    many.add_argument(
+        "--keep",
+        type=int,
+        help="drain all but this many; also lists workers that are already draining",
+    )
+    release = "instead of an id: drain all workers of this release, once no job waits for it"
     drain.add_argument("--release", help=release)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate workers list"""
+    """Runs `quorate workers list`."""
     items = await all_of(client, "/v1/workers")
     if not wants_json(args):
         items = [
             {
                 **item,
                 "running": _count(item.get("running")),
-                "note": _harm(item),
+                "note": _problems(item),
                 "release": item.get("labels", {}).get(RELEASE),
             }
             for item in items
@@ -55,30 +63,30 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 
 async def run_releases(client: Client, args: Namespace) -> Shown:
-    """quorate workers releases"""
+    """Runs `quorate workers releases`."""
     return rows(
         (await client.transport.json("GET", "/v1/workers/releases"))["items"], RELEASE_COLUMNS
     )
 
 
 async def run_release(client: Client, args: Namespace) -> Shown:
-    """quorate workers release"""
+    """Runs `quorate workers release`."""
     return rows(
         await client.workers.release(args.pool, args.count, keep=args.keep),
         ("worker_id", "name", "running"),
     )
 
 
-def _harm(worker: dict[str, Any]) -> str:
-    """What its tasks do to it, in a few words."""
+def _problems(worker: dict[str, Any]) -> str:
+    """Summarises a worker's problems: a blocked event loop, overrunning jobs or a missing key."""
     notes = []
     if blocked_seconds := worker.get("blocked_seconds"):
         notes.append(f"blocked for {blocked_seconds:.0f} s")
     if jobs := worker.get("overrunning_jobs"):
         more = f" and {len(jobs) - 3} more" if len(jobs) > 3 else ""
-        notes.append(f"does not end: job {', '.join(jobs[:3])}{more}")
+        notes.append(f"overrunning: job {', '.join(jobs[:3])}{more}")
     if worker.get("without_key"):
-        notes.append("shows no key")
+        notes.append("has no API key")
     return "; ".join(notes)
 
 
@@ -87,28 +95,29 @@ def _count(running: Any) -> Any:
 
 
 async def run_drain(client: Client, args: Namespace) -> Shown:
-    """quorate workers drain"""
+    """Runs `quorate workers drain`."""
     if (args.id is None) == (args.release is None):
-        raise UsageError("say who leaves: the id of a worker, or --release")
+        raise UsageError("give either the id of a worker or --release")
     if args.release is not None:
         count = await _drain_release(client, args.release)
-        return done(f"{count} workers of release {args.release} finish and leave", {"count": count})
+        return done(f"{count} workers of release {args.release} are draining", {"count": count})
     answer = await client.transport.json("POST", path_of("workers", args.id, "drain"))
-    return done(f"worker {args.id} finishes and leaves", answer or {"worker_id": args.id})
+    return done(f"worker {args.id} is draining", answer or {"worker_id": args.id})
 
 
 async def _drain_release(client: Client, release: str) -> int:
-    """Nobody else may run what was submitted by the same release."""
+    """Drains a release's workers once no job waits for that release, because no other worker could
+    run such a job. Returns the number of workers."""
     import asyncio
 
-    told = False
+    is_reported = False
     while waiting := sum(
         each.waiting for each in await client.workers.releases() if each.release == release
     ):
-        if not told:
+        if not is_reported:
             complain(f"{waiting} jobs wait for release {release}: its workers finish them first")
-        told = True
-        await asyncio.sleep(LOOK_SECONDS)
+        is_reported = True
+        await asyncio.sleep(POLL_SECONDS)
     workers = [each for each in await client.workers.list() if each.labels.get(RELEASE) == release]
     for each in workers:
         await client.workers.drain(each.id)

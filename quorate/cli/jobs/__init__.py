@@ -1,1 +1,1 @@
-"""Commands about jobs."""
+"""The commands that submit, inspect and change jobs: `submit`, `jobs`, `why` and `dlq`."""

@@ -1,4 +1,4 @@
-"""`quorate jobs clone`: new jobs like those that fit, as a way back for what was cancelled."""
+"""`quorate jobs clone`: submits copies of existing jobs, for example of cancelled ones."""
 
 from __future__ import annotations
 
@@ -17,45 +17,55 @@ FILTERS = ("status", "queue", "name", "tag")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verb."""
-    clone = ask(verbs, "clone", run_clone, "submit new jobs like all that fit, as those cancelled")
-    clone.add_argument("id", nargs="?", help="in place of a filter: this one")
-    from_step = "with an id: begin with what its function had done before this step"
-    clone.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
-    for name in FILTERS:  # no variables, as for `cancel`
-        clone.add_argument(f"--{name}", help=f"all jobs of this {name}")
-    metadata_option(clone, "all jobs with this in their metadata, as order=42")
-    clone.add_argument("--description", help="all jobs with these words in it")
-    clone.add_argument(
-        "--ended-within", type=seconds, metavar="TIME", help="only jobs that ended so long ago: 10m"
+    """Adds the subcommand to the parser."""
+    clone = ask(
+        verbs,
+        "clone",
+        run_clone,
+        "submit copies of one job or of all matching jobs, e.g. of cancelled ones",
     )
-    clone.add_argument("--dry-run", action="store_true", help="only say how many they are")
+    clone.add_argument("id", nargs="?", help="the job to clone, instead of a filter")
+    from_step = "with an id: reuse the results of the steps before this step"
+    clone.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
+    for name in FILTERS:  # Like `cancel`, these flags have no environment variables.
+        clone.add_argument(f"--{name}", help=f"all jobs with this {name}")
+    metadata_option(clone, "all jobs with this metadata, e.g. order=42")
+    clone.add_argument("--description", help="all jobs whose description contains these words")
+    clone.add_argument(
+        "--ended-within",
+        type=seconds,
+        metavar="TIME",
+        help="only jobs that ended within this time, e.g. 10m",
+    )
+    clone.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
 
 
 async def run_clone(client: Client, args: Namespace) -> Shown:
-    """quorate jobs clone"""
-    said = {name: getattr(args, name) for name in FILTERS} | notes_of(args)
-    wanted = {name: value for name, value in said.items() if value is not None}
+    """Runs `quorate jobs clone`."""
+    flags = {name: getattr(args, name) for name in FILTERS} | notes_of(args)
+    wanted = {name: value for name, value in flags.items() if value is not None}
     if args.id is not None:
         if wanted or args.dry_run or args.ended_within is not None:
-            raise UsageError("give an id, or a filter with its options")
+            raise UsageError("give an id, or a filter with its options, but not both")
         view = await client.jobs.clone(args.id, from_step=args.from_step)
         return done(f"job {view.job_id} is a clone of job {args.id}", view)
     if not wanted or "" in wanted.values() or args.from_step is not None:
         raise UsageError(
-            f"say which jobs: an id (with --from STEP), or --{', --'.join([*FILTERS, *NOTES])}"
+            "select the jobs with an id (optionally with --from STEP), or with "
+            f"--{', --'.join([*FILTERS, *NOTES])}"
         )
     body: dict[str, Any] = {"filter": wanted, "dry_run": args.dry_run}
     if args.ended_within is not None:
         since = datetime.now(UTC) - timedelta(seconds=args.ended_within)
         body["ended_since"] = since.isoformat()
     count = await _clone(client, body)
-    told = f"{count} jobs, to which nothing was done" if args.dry_run else f"cloned {count} jobs"
-    return done(told, {"count": count})
+    summary = f"{count} jobs match; nothing was changed" if args.dry_run else f"cloned {count} jobs"
+    return done(summary, {"count": count})
 
 
 async def _clone(client: Client, body: dict[str, Any]) -> int:
-    """How many there were. What comes in meanwhile is newer, and left out."""
+    """Clones all matching jobs and returns their number. Jobs submitted meanwhile are not
+    cloned."""
     count, cursor = 0, ""
     while cursor is not None:
         answer = await client.transport.json("POST", "/v1/jobs/clone", {**body, "cursor": cursor})

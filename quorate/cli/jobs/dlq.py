@@ -1,4 +1,4 @@
-"""`quorate dlq ...`: jobs that failed for good."""
+"""`quorate dlq`: inspect, replay and purge dead letters, the jobs that failed permanently."""
 
 from __future__ import annotations
 
@@ -20,39 +20,55 @@ from .steps import explain_refusals, failed_steps_of, failed_steps_option
 if TYPE_CHECKING:
     from ...clients.client import Client
 
-MERGE = """fields that change in each payload, as JSON: '{"card": "visa"}'"""
+MERGE = """fields to change in each payload, as JSON: '{"card": "visa"}'"""
 GROUP_COLUMNS = ("group", "count", "name", "error_type", "message", "last_at")
 COLUMNS = ("job_id", "name", "queue", "attempt", "error_type", "error_message", "finished_at")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     listing = ask(verbs, "list", run_list, "list dead jobs")
-    option(listing, "--queue", scope="dlq", help="only these")
-    option(listing, "--name", scope="dlq", help="only these")
-    option(listing, "--error", scope="dlq", help="part of the error's type or message")
-    option(listing, "--group", scope="dlq", help="one cause, see `dlq groups`")
-    metadata_option(listing, "only with this in their metadata, as order=42", "dlq")
-    option(listing, "--limit", scope="dlq", type=int, default=50, help="at most so many (50)")
-    groups = ask(verbs, "groups", run_groups, "dead jobs by what went wrong, most frequent first")
-    option(groups, "--limit", scope="dlq", type=int, default=50, help="at most so many (50)")
-    show = ask(verbs, "show", run_show, "everything about one dead job")
+    option(listing, "--queue", scope="dlq", help="only jobs of this queue")
+    option(listing, "--name", scope="dlq", help="only jobs of this task")
+    option(
+        listing,
+        "--error",
+        scope="dlq",
+        help="only jobs whose error type or message contains this text",
+    )
+    option(listing, "--group", scope="dlq", help="only jobs of this error group; see `dlq groups`")
+    metadata_option(listing, "only jobs with this metadata, e.g. order=42", "dlq")
+    option(
+        listing,
+        "--limit",
+        scope="dlq",
+        type=int,
+        default=50,
+        help="the maximum number of rows (50)",
+    )
+    groups = ask(verbs, "groups", run_groups, "group dead jobs by their error, most frequent first")
+    option(
+        groups, "--limit", scope="dlq", type=int, default=50, help="the maximum number of rows (50)"
+    )
+    show = ask(verbs, "show", run_show, "show the details of a dead job")
     show.add_argument("id")
     for verb, run, text in (
         ("replay", run_replay, "run dead jobs again"),
-        ("purge", run_purge, "forget dead jobs"),
+        ("purge", run_purge, "remove jobs from the dead-letter queue"),
     ):
         parser = leaf(verbs, verb, run, text)
         parser.add_argument("ids", nargs="*")
         option(parser, "--all", scope="dlq", action="store_true", help="every dead job")
-        option(parser, "--group", scope="dlq", help="all of one cause, see `dlq groups`")
+        option(
+            parser, "--group", scope="dlq", help="all jobs of this error group; see `dlq groups`"
+        )
         if verb == "replay":
             option(parser, "--merge", scope="dlq", help=MERGE)
             failed_steps_option(parser)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate dlq list"""
+    """Runs `quorate dlq list`."""
     filters = {
         "queue": args.queue, "name": args.name, "error": args.error, "group": args.group,
         "metadata": args.metadata,
@@ -62,13 +78,13 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
-    """quorate dlq show"""
+    """Runs `quorate dlq show`."""
     path = path_of("dlq", args.id)
     return item(await client.transport.json("GET", path))
 
 
 async def run_groups(client: Client, args: Namespace) -> Shown:
-    """quorate dlq groups"""
+    """Runs `quorate dlq groups`."""
     path = f"/v1/dlq/groups?limit={args.limit}"
     found = await client.transport.json("GET", path)
     whose = ("tenant",) if any(group.get("tenant") for group in found["items"]) else ()
@@ -76,20 +92,20 @@ async def run_groups(client: Client, args: Namespace) -> Shown:
 
 
 def run_replay(args: argparse.Namespace) -> int:
-    """quorate dlq replay"""
+    """Runs `quorate dlq replay`."""
     changes = {} if args.merge is None else {"payload_merge": json_value(args.merge)}
-    return _post(args, "replay", "run again:", changes | failed_steps_of(args))
+    return _post(args, "replay", "replayed", changes | failed_steps_of(args))
 
 
 def run_purge(args: argparse.Namespace) -> int:
-    """quorate dlq purge"""
+    """Runs `quorate dlq purge`."""
     return _post(args, "purge", "purged")
 
 
 def _post(
     args: argparse.Namespace, verb: str, past: str, changes: Mapping[str, Any] | None = None
 ) -> int:
-    """Tells how many it was done to, and names those of the given ids that it was not."""
+    """Sends the replay or purge request, prints the count, and reports the ids that failed."""
     if bool(args.ids) + args.all + (args.group is not None) != 1:
         raise UsageError("give ids, --group or --all")
     body: dict[str, Any] = {"all": True} if args.all else {"ids": args.ids}
@@ -105,9 +121,9 @@ def _post(
 
     with progress(way_back_from):
         answer = with_client(args, post)
-    left = "; there are more, run it again" if answer["more"] else ""
-    told = f"{past} {answer['count']} jobs{left}{way_back_for_many(args, answer.get('undo'))}"
-    print_done(args, told, answer)
+    left = "; there are more, run the command again" if answer["more"] else ""
+    summary = f"{past} {answer['count']} jobs{left}{way_back_for_many(args, answer.get('undo'))}"
+    print_done(args, summary, answer)
     if verb == "replay" and not args.ids:
         explain_refusals(answer["items"])
     failed = [each for each in answer["items"] if not each["ok"]] if args.ids else []

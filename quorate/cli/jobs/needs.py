@@ -1,4 +1,4 @@
-"""Options of whoever submits a job or changes one: what it is for, and what it needs."""
+"""Flags shared by `submit` and `jobs change`: keys, resources, worker labels and metadata."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from typing import Any
 
 from ..options import UsageError, amounts_of, option, pairs_of
 
-OPERATORS = "!<>~"  # as others write label expressions: zone!=eu
+OPERATORS = "!<>~"  # Other systems allow expressions like zone!=eu, which we reject.
 NOTES = ("description", "metadata")
-LABELS = {"require": "only", "avoid": "never", "prefer": "if possible"}
+LABELS = {"require": "only", "avoid": "never", "prefer": "preferably"}
 
 
 def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
-    """`scope`: of variables that set them, too; without one nothing does."""
+    """Adds the flags for keys, costs and worker requirements. They have environment variables only
+    if `scope` is given."""
     flags = [
-        ("keys", "NAME=VALUE", "whom or what it is for, as customer=c42: limits count by that"),
-        ("cost", "NAME=UNITS", "of how many starts it counts under the rate of a key: api=1500"),
-        ("resource", "NAME=AMOUNT", "what it takes of its worker, as gpu=1"),
+        ("keys", "NAME=VALUE", "a key that limits apply to, e.g. customer=c42"),
+        ("cost", "NAME=UNITS", "how many units of a key's rate limit the job uses, e.g. api=1500"),
+        ("resource", "NAME=AMOUNT", "a worker resource that the job needs, e.g. gpu=1"),
         *(
-            (name, "LABEL=VALUE", f"run {what} on workers with this label, as zone=eu")
+            (name, "LABEL=VALUE", f"run {what} on workers with this label, e.g. zone=eu")
             for name, what in LABELS.items()
         ),
     ]
-    release = "run it at workers of this release, as 4f2c, at those of the `same`, or at `any`"
+    release = "run only on workers of this release: an id such as 4f2c, `same` or `any`"
     add = partial(option, parser, scope=scope) if scope else parser.add_argument
     for name, metavar, text in flags:
         add(f"--{name}", action="append", metavar=metavar, help=text)
@@ -32,7 +33,7 @@ def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
 
 
 def needs_of(args: argparse.Namespace) -> dict[str, Any]:
-    """As `submit` takes them; None: nothing is said."""
+    """Returns these flags as arguments for `submit`. None means that a flag was not given."""
     return {
         "keys": pairs_of(args.keys, "--keys", "customer=c42"),
         "costs": _costs_of(args.cost),
@@ -43,10 +44,10 @@ def needs_of(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def notes_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
-    """`scope` as above."""
+    """Adds --description and --metadata, with environment variables only if `scope` is given."""
     add = partial(option, parser, scope=scope) if scope else parser.add_argument
-    add("--description", metavar="TEXT", help="for people, and found by its words")
-    metadata_option(parser, "text to find it by, as order=42", scope)
+    add("--description", metavar="TEXT", help="a searchable description")
+    metadata_option(parser, "searchable metadata, e.g. order=42", scope)
 
 
 def metadata_option(parser: argparse.ArgumentParser, text: str, scope: str = "") -> None:
@@ -55,13 +56,13 @@ def metadata_option(parser: argparse.ArgumentParser, text: str, scope: str = "")
 
 
 def notes_of(args: argparse.Namespace) -> dict[str, Any]:
-    """As `submit` and filters take them."""
+    """Returns the description and metadata as arguments for `submit` or for a filter."""
     pairs = pairs_of(args.metadata, "--metadata", "order=42")
     return {"description": args.description, "metadata": pairs}
 
 
 def release_of(args: argparse.Namespace) -> dict[str, Any] | None:
-    """What a retry says of it; None: nothing."""
+    """Returns the `release` field of a retry request, or None without --release."""
     from ...clients.releases import known_release
 
     if args.release is None:
@@ -85,7 +86,7 @@ def _labels_of(texts: list[str] | None, flag: str) -> dict[str, str] | None:
     for name, value in (pairs or {}).items():
         if name[-1] in OPERATORS or value[0] == "=":
             raise UsageError(
-                f"{flag} takes a name and a value, and compares no other way: zone=eu; "
-                "--avoid zone=eu is for all but these"
+                f"{flag} supports only NAME=VALUE, such as zone=eu; to exclude workers, "
+                "use --avoid zone=eu"
             )
     return pairs

@@ -1,4 +1,4 @@
-"""`quorate jobs steps`, and `quorate jobs retry --from`: what a function has behind it."""
+"""`quorate jobs steps` and `quorate jobs retry --from`: the saved steps of a durable function."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
-NAMES_TOLD_MAX = 20
+NAMES_SHOWN_MAX = 20
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verb."""
-    ask(verbs, "steps", run_steps, "what a function has done, and what it waits for").add_argument(
-        "id"
-    )
+    """Adds the subcommand to the parser."""
+    ask(
+        verbs, "steps", run_steps, "list the completed and waiting steps of a durable function"
+    ).add_argument("id")
 
 
 def failed_steps_option(parser: ArgumentParser) -> None:
@@ -38,7 +38,7 @@ def failed_steps_option(parser: ArgumentParser) -> None:
 
 
 def failed_steps_of(args: Namespace) -> dict[str, Any]:
-    """The part of the request that --failed-steps stands for."""
+    """Returns the request field for --failed-steps, if the flag was given."""
     choice = getattr(args, "failed_steps", None)
     return {} if choice is None else {"failed_steps": choice}
 
@@ -50,12 +50,12 @@ def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
         if not each["ok"]:
             by_reason.setdefault(each.get("detail") or each["code"], []).append(each["id"])
     for reason, ids in by_reason.items():
-        shown = ", ".join(ids[:NAMES_TOLD_MAX]) + (", ..." if len(ids) > NAMES_TOLD_MAX else "")
+        shown = ", ".join(ids[:NAMES_SHOWN_MAX]) + (", ..." if len(ids) > NAMES_SHOWN_MAX else "")
         complain(f"{len(ids)} not retried ({shown}): {reason}")
 
 
 async def run_steps(client: Client, args: Namespace) -> Shown:
-    """quorate jobs steps"""
+    """Runs `quorate jobs steps`."""
     items = await client.jobs.steps(args.id)
     return lambda args: print_rows(
         args, plain(items) if wants_json(args) else [*map(_line, items)], COLUMNS
@@ -74,9 +74,11 @@ def _line(step: SavedStep) -> dict[str, Any]:
 
 
 def retry_from(args: Namespace, step: str) -> int:
-    """quorate jobs retry --from"""
+    """Runs `quorate jobs retry --from`."""
     if not args.ids or not step:
-        raise UsageError("--from takes the name of a step and ids of jobs, no filter")
+        raise UsageError(
+            "--from needs a step name and job ids, and cannot be combined with a filter"
+        )
     if failed_steps_of(args):
         raise UsageError("--from already says which steps run again: leave out --failed-steps")
 
@@ -86,15 +88,15 @@ def retry_from(args: Namespace, step: str) -> int:
         async def act(job_id: str) -> None:
             again = await client.jobs.steps(job_id, from_step=step)
             names = [*dict.fromkeys(name_text(each.name) for each in again)]
-            more = ", ..." if len(names) > NAMES_TOLD_MAX else ""
-            told = f"{', '.join(names[:NAMES_TOLD_MAX])}{more}"
+            more = ", ..." if len(names) > NAMES_SHOWN_MAX else ""
+            listed = f"{', '.join(names[:NAMES_SHOWN_MAX])}{more}"
             data = {"job_id": job_id, "again": [each.name for each in again]}
             if args.dry_run:
                 await _require_dead(client, job_id)
-                print_done(args, f"job {job_id} would do again: {told}", data)
+                print_done(args, f"job {job_id} would repeat these steps: {listed}", data)
                 return
             await client.jobs.retry(job_id, from_step=step, **(release or {}))
-            print_done(args, f"job {job_id} runs again, and does again: {told}", data)
+            print_done(args, f"job {job_id} is retried and repeats these steps: {listed}", data)
 
         return await do_each("job", args.ids, act)
 

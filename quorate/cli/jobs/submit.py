@@ -1,4 +1,4 @@
-"""`quorate submit NAME`: one job or many alike, optionally waiting for the end."""
+"""`quorate submit NAME`: submits one job or many identical jobs, and optionally waits for them."""
 
 from __future__ import annotations
 
@@ -18,24 +18,41 @@ if TYPE_CHECKING:
     from ...clients.requests import JobRequest
     from ...clients.views import JobView
 
-SLICE_JOBS = 5_000  # submitted at a time: any number fits into memory
+SLICE_JOBS = 5_000  # Jobs per batch, which bounds memory for any --count.
 WAIT_JOBS_MAX = 100_000
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run)
-    parser.add_argument("name", help="e.g. simulate, command, http, or a task of your workers")
+    parser.add_argument(
+        "name", help="the task: simulate, command, http, or one that your workers define"
+    )
     option(parser, "--payload", scope="submit", help="JSON, or - to read it from stdin")
     option(parser, "--secret", scope="submit", action="append", help=secret_option.HELP)
-    option(parser, "--queue", scope="submit", help="queue (default)")
+    option(parser, "--queue", scope="submit", help="the job's queue (default)")
     option(parser, "--priority", scope="submit", help="1..10, or critical, high, normal, low")
-    option(parser, "--delay", scope="submit", help="seconds or 5m: run that much later")
+    option(parser, "--delay", scope="submit", help="start after this delay, e.g. 30 or 5m")
     option(parser, "--run-at", scope="submit", help="RFC 3339 time to run at")
-    option(parser, "--max-retries", scope="submit", type=int, help="attempts after the first")
-    option(parser, "--timeout", scope="submit", help="seconds or 5m that one attempt may take")
-    option(parser, "--key", scope="submit", help="unique key: a second job with it is not made")
-    option(parser, "--tag", scope="submit", action="append", help="may be given more than once")
+    option(
+        parser,
+        "--max-retries",
+        scope="submit",
+        type=int,
+        help="the maximum number of retries after the first attempt",
+    )
+    option(
+        parser, "--timeout", scope="submit", help="the time limit of each attempt, e.g. 30 or 5m"
+    )
+    option(
+        parser,
+        "--key",
+        scope="submit",
+        help="unique key: no second job with the same key is created",
+    )
+    option(
+        parser, "--tag", scope="submit", action="append", help="a tag for the job; may be repeated"
+    )
     needs_options(parser, "submit")
     notes_options(parser, "submit")
     option(
@@ -50,33 +67,43 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--lock",
         scope="submit",
         action="append",
-        help="a name that nobody else has while the job runs; may be given more than once",
+        help="a lock to hold while the job runs; may be given more than once",
     )
-    option(parser, "--count", scope="submit", type=int, default=1, help="how many of them (1)")
+    option(
+        parser,
+        "--count",
+        scope="submit",
+        type=int,
+        default=1,
+        help="the number of identical jobs to submit (1)",
+    )
     option(
         parser,
         "--wait",
         scope="submit",
         action="store_true",
-        help="wait for the end; exit 1 if it is bad",
+        help="wait until the job ends; exit 1 unless it completed",
     )
     option(
         parser,
         "--wait-timeout",
         scope="submit",
         type=seconds,
-        help="with --wait: seconds or 5m to wait at most, then exit 1; the job stays",
+        help=(
+            "with --wait: stop waiting after this time, e.g. 30 or 5m, and exit 1; the job "
+            "is not cancelled"
+        ),
     )
 
 
 def run(args: argparse.Namespace) -> int:
-    """Submits and reports."""
+    """Runs `quorate submit`."""
     if args.count < 1:
         raise UsageError("--count must be at least 1")
     if args.wait and args.count > WAIT_JOBS_MAX:
         raise UsageError(f"--wait can follow {WAIT_JOBS_MAX} jobs at most: lower --count")
     if args.wait_timeout is not None and not args.wait:
-        raise UsageError("--wait-timeout goes with --wait")
+        raise UsageError("--wait-timeout requires --wait")
     request = _request(args)
     return with_client(args, lambda client: _submit(client, args, request))
 
@@ -122,26 +149,26 @@ async def _submit(client: Client, args: argparse.Namespace, request: JobRequest)
     slices = _slices(client, request, args.count)
     if not args.wait:
         if last := await _print_ids(args, slices):
-            await _tell_what_holds(client, args, last)
+            await _warn_if_blocked(client, args, last)
         return 0
     handles = [client.handle(job_id) async for ids in slices for job_id in ids]
-    await _tell_what_holds(client, args, handles[-1].id)
+    await _warn_if_blocked(client, args, handles[-1].id)
     views = await asyncio.gather(*(handle.wait(args.wait_timeout) for handle in handles))
     for view in views:
         _print_end(args, replace(view, output=await whole_output(client, view.output)))
     return 0 if all(view.status == "completed" for view in views) else 1
 
 
-async def _tell_what_holds(client: Client, args: argparse.Namespace, job_id: str) -> None:
-    """To people, as it would wait without a word: for a task that nobody has, in a paused queue.
-    Of workers that lack what it needs the client tells by itself."""
+async def _warn_if_blocked(client: Client, args: argparse.Namespace, job_id: str) -> None:
+    """Warns if the job is blocked, for example by a paused queue or because no worker has its task.
+    The client itself warns about requirements that no worker meets."""
     from ...errors import QuorateError
 
     if wants_json(args) or any((args.resource, args.require, args.avoid, args.release)):
         return
     try:
         obstacles = (await client.jobs.why(job_id)).obstacles
-    except QuorateError:  # the job is there all the same
+    except QuorateError:  # The job was submitted anyway.
         return
     for each in obstacles:
         if each.kind != "passes":
@@ -149,7 +176,8 @@ async def _tell_what_holds(client: Client, args: argparse.Namespace, job_id: str
 
 
 async def _slices(client: Client, request: JobRequest, count: int) -> AsyncIterator[list[str]]:
-    """The ids of accepted jobs as they come; BatchRefused follows on those of its slice."""
+    """Submits the jobs in batches and yields the ids of each. If a batch is partly refused, yields
+    its accepted ids before raising BatchRefused."""
     from ...errors import BatchRefused
 
     for start in range(0, count, SLICE_JOBS):
@@ -163,8 +191,8 @@ async def _slices(client: Client, request: JobRequest, count: int) -> AsyncItera
 
 
 async def _print_ids(args: argparse.Namespace, slices: AsyncIterator[list[str]]) -> str:
-    """One line for many, also when an error or Ctrl-C ends it: these jobs are there. Returns the
-    last id."""
+    """Prints the submitted ids and returns the last one. Many jobs get one summary line, which is
+    printed even after an error or Ctrl-C, because those jobs exist."""
     count, first, last = 0, "", ""
     is_one_line = args.count > 1 and not wants_json(args)
     try:
@@ -180,7 +208,7 @@ async def _print_ids(args: argparse.Namespace, slices: AsyncIterator[list[str]])
 
 
 def _wire(view: JobView) -> dict[str, Any]:
-    """The view with times as the API writes them."""
+    """Converts the view to a dict, with timestamps in the API's format."""
     import msgspec
 
     from ...clients.durations import to_rfc3339

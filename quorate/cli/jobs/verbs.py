@@ -1,4 +1,4 @@
-"""`quorate jobs ...`: look at jobs, cancel them, run them again."""
+"""`quorate jobs`: inspect, change, cancel and retry jobs."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ if TYPE_CHECKING:
 
 CHANGES = {
     "--payload": "JSON, or - to read it from stdin",
-    "--queue": "another queue",
+    "--queue": "move the job to this queue",
     "--priority": "1..10, or critical, high, normal, low",
-    "--delay": "seconds or 5m from now",
+    "--delay": "start after this delay from now, e.g. 30 or 5m",
     "--run-at": "RFC 3339 time to run at",
-    "--max-retries": "attempts after the first",
-    "--timeout": "seconds or 5m that one attempt may take",
+    "--max-retries": "the maximum number of retries after the first attempt",
+    "--timeout": "the time limit of each attempt, e.g. 30 or 5m",
 }
 FILTERS = {
     "cancel": ("queue", "name", "tag", "status", "schedule", "older-than"),
@@ -61,33 +61,51 @@ COLUMNS = ("job_id", "name", "queue", "status", "reason", "attempt", "created_at
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     listing = ask(verbs, "list", run_list, "list jobs")
     for name in LISTED:
-        option(listing, f"--{name}", scope="list", help="only these")
-    metadata_option(listing, "only with this in their metadata, as order=42", "list")
-    option(listing, "--description", scope="list", help="only with these words in it")
-    option(listing, "--limit", scope="list", type=int, default=50, help="at most so many (50)")
-    show = ask(verbs, "show", run_show, "everything about one job")
-    cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs; running ones are really stopped")
+        option(listing, f"--{name}", scope="list", help=f"only jobs with this {name}")
+    metadata_option(listing, "only jobs with this metadata, e.g. order=42", "list")
+    option(
+        listing,
+        "--description",
+        scope="list",
+        help="only jobs whose description contains these words",
+    )
+    option(
+        listing,
+        "--limit",
+        scope="list",
+        type=int,
+        default=50,
+        help="the maximum number of rows (50)",
+    )
+    show = ask(verbs, "show", run_show, "show the details of a job")
+    cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running")
     retry = leaf(verbs, "retry", run_retry, "run failed jobs again")
-    logs = leaf(verbs, "logs", run_logs, "the kept log of each attempt")
-    live = "show lines as they come, to the end of the job"
+    logs = leaf(verbs, "logs", run_logs, "print the stored log of each attempt")
+    live = "stream new lines until the job ends"
     option(logs, "--follow", scope="logs", action="store_true", help=live, short="-f")
-    timeline = ask(verbs, "timeline", run_timeline, "what happened to a job")
-    why = leaf(verbs, "why", run_why, "what a job waits for, or why it ran when it did")
+    timeline = ask(verbs, "timeline", run_timeline, "list the events of a job")
+    why = leaf(
+        verbs, "why", run_why, "explain what a job is waiting for, or why it ran when it did"
+    )
     for verb, parser in (("cancel", cancel), ("retry", retry)):
         parser.add_argument("ids", nargs="*", metavar="id")
-        for name in FILTERS[verb]:  # no variables: nobody shall cancel what they do not name here
-            what = "submitted so long ago, as 2h" if name == "older-than" else f"of this {name}"
-            parser.add_argument(f"--{name}", help=f"in place of ids: all jobs {what}")
-        metadata_option(parser, "in place of ids: all jobs with this in their metadata")
-        parser.add_argument("--description", help="in place of ids: all with these words in it")
-        parser.add_argument("--dry-run", action="store_true", help="only say how many they are")
+        for name in FILTERS[verb]:  # No environment variables: a filter must be explicit.
+            what = "older than this, e.g. 2h" if name == "older-than" else f"with this {name}"
+            parser.add_argument(f"--{name}", help=f"instead of ids: all jobs {what}")
+        metadata_option(parser, "instead of ids: all jobs with this metadata")
+        parser.add_argument(
+            "--description", help="instead of ids: all jobs whose description contains these words"
+        )
+        parser.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
     yes_option(cancel)
-    from_step = "keep what had ended before this step began: see `jobs steps`"
+    from_step = (
+        "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
+    )
     retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
-    retry.add_argument("--release", help="with ids: at workers of this release; left out, of any")
+    retry.add_argument("--release", help="with ids: run on workers of this release (any release)")
     steps.failed_steps_option(retry)
     steps.add(verbs)
     clones.add(verbs)
@@ -101,12 +119,12 @@ def add(verbs: Commands) -> None:
 
 
 def add_why(parser: argparse.ArgumentParser) -> None:
-    """Declares the command, the shorter one for the same."""
+    """Adds `quorate why`, the short form of `quorate jobs why`."""
     command(parser, run_why).add_argument("id")
 
 
 def run_change(args: argparse.Namespace) -> int:
-    """quorate jobs change"""
+    """Runs `quorate jobs change`."""
     priority: Any = args.priority
     options = {
         "payload": None if args.payload is None else json_value(args.payload),
@@ -119,13 +137,13 @@ def run_change(args: argparse.Namespace) -> int:
         **needs_of(args),
         **notes_of(args),
     }
-    said: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
-    if not said:
+    flags: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    if not flags:
         raise UsageError(f"say what to change: {', '.join(CHANGES)}, --keys, --resource ...")
 
     async def change(client: Client) -> JobView:
         try:
-            return await client.jobs.change(args.id, **said)
+            return await client.jobs.change(args.id, **flags)
         except ValueError as error:
             raise UsageError(str(error)) from error
 
@@ -135,24 +153,24 @@ def run_change(args: argparse.Namespace) -> int:
 
 
 def run_why(args: argparse.Namespace) -> int:
-    """quorate jobs why"""
+    """Runs `quorate jobs why`."""
     found = _get(args, path_of("jobs", args.id, "why"))
     if wants_json(args):
         print_item(args, found)
         return 0
     print(f"job {found['job_id']} is {found['status']}: {' '.join(found['explanation'].split())}")
-    cures = {"yours": "yours to change", "operator": "an operator must change it"}
+    advice = {"yours": "you can change this", "operator": "an operator must change it"}
     for each in found["obstacles"]:
-        if each["class"] in cures:
-            print(f"  {each['gate']}: {cures[each['class']]}")
+        if each["class"] in advice:
+            print(f"  {each['gate']}: {advice[each['class']]}")
     estimate = found["estimated_start"]
     if estimate:
-        print(f"  it starts about {estimate['p50']}, probably before {estimate['p90']}")
+        print(f"  estimated start: about {estimate['p50']}, probably before {estimate['p90']}")
     return 0
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate jobs list"""
+    """Runs `quorate jobs list`."""
     filters: dict[str, Any] = {name: getattr(args, name) for name in (*LISTED, *NOTES)}
     items = await first_of(client, "/v1/jobs", filters, args.limit)
     return rows(items, COLUMNS)
@@ -163,7 +181,7 @@ def _get(args: argparse.Namespace, path: str) -> Any:
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
-    """quorate jobs show"""
+    """Runs `quorate jobs show`."""
     job = await client.transport.json("GET", path_of("jobs", args.id))
     if "output" in job:
         job["output"] = await whole_output(client, job["output"])
@@ -180,7 +198,7 @@ def _used(attempt: Mapping[str, Any]) -> str:
 
 
 def run_logs(args: argparse.Namespace) -> int:
-    """quorate jobs logs"""
+    """Runs `quorate jobs logs`."""
     if args.follow:
         return with_client(args, lambda client: _follow(args, client))
     items = _get(args, path_of("jobs", args.id, "logs"))["items"]
@@ -195,7 +213,7 @@ def run_logs(args: argparse.Namespace) -> int:
 
 
 async def _follow(args: argparse.Namespace, client: Client) -> int:
-    """0 when the job has completed, else 1."""
+    """Streams the job's log until it ends. Returns 0 if the job completed, and 1 otherwise."""
     attempt, is_json = 1, wants_json(args)
     async for event in client.jobs.events(args.id):
         if event.kind == "log":
@@ -214,7 +232,7 @@ async def _follow(args: argparse.Namespace, client: Client) -> int:
 
 
 async def run_timeline(client: Client, args: Namespace) -> Shown:
-    """quorate jobs timeline"""
+    """Runs `quorate jobs timeline`."""
     found = await client.transport.json("GET", path_of("jobs", args.id, "timeline"))
     return rows(found["events"], ("at", "event", "attempt", "worker_id", "detail"))
 
@@ -223,60 +241,62 @@ async def _act_on_all(
     client: Client,
     verb: str,
     chosen: dict[str, Any],
-    told: dict[str, Any],
+    result: dict[str, Any],
     tell: Callable[[int], None],
 ) -> None:
-    """In `told`: how many jobs it was done to, and what takes it back; a request takes ten thousand
-    at most."""
+    """Cancels or retries all matching jobs, up to ten thousand per request. Records the count and
+    the undo id in `result`."""
     more = True
     while more:
-        body = chosen | ({"undo": told["undo"]} if "undo" in told else {})
-        path = f"/v1/jobs/{verb}"  # a lost answer is the only one that tells how many it were
+        body = chosen | ({"undo": result["undo"]} if "undo" in result else {})
+        path = f"/v1/jobs/{verb}"  # Not retried: only the lost response has the count.
         answer = await client.transport.json(
             "POST", path, body, replayable=False, answer_seconds=60.0
         )
         refused = [item for item in answer["items"] if not item["ok"]]
         done = len(answer["items"]) - len(refused)
-        told["count"] += done
+        result["count"] += done
         if answer.get("undo"):
-            told.setdefault("undo", answer["undo"])
-        tell(told["count"])
-        # Whoever was faster has cancelled them, but a dead letter that is refused stays one.
+            result.setdefault("undo", answer["undo"])
+        tell(result["count"])
+        # A refused cancellation no longer matches, but a refused dead letter would match again.
         more = answer["more"] and (done > 0 or verb == "cancel")
         if answer["more"] and not more:
             complain(
-                f"others are left behind {len(refused)} of which none can: {refused[0]['detail']}"
+                f"stopped before the remaining jobs, because all {len(refused)} jobs of a "
+                f"batch were refused: {refused[0]['detail']}"
             )
         elif verb == "retry" and not more:
             steps.explain_refusals(refused)
 
 
 def run_cancel(args: argparse.Namespace) -> int:
-    """quorate jobs cancel"""
+    """Runs `quorate jobs cancel`."""
     return _act(args, "cancel", "cancelled")
 
 
 def run_retry(args: argparse.Namespace) -> int:
-    """quorate jobs retry"""
+    """Runs `quorate jobs retry`."""
     if args.from_step is not None:
         names = [*FILTERS["retry"], *NOTES]
         is_filter = any(getattr(args, name.replace("-", "_")) for name in names)
         return steps.retry_from(args, "" if is_filter else args.from_step)
     if args.release is not None and not args.ids:
-        raise UsageError("--release goes with ids of jobs")
-    return _act(args, "retry", "runs again:")
+        raise UsageError("--release requires job ids")
+    return _act(args, "retry", "retried")
 
 
 def _act(args: argparse.Namespace, verb: str, past: str) -> int:
-    """Acts on one job after the other, or on all that fit."""
-    said = {name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]} | notes_of(args)
-    if "" in said.values():  # a shell's variable that is not set; without it all others would fit
-        empty = next(name for name, value in said.items() if value == "")
-        raise UsageError(f"--{empty} is empty: say which {empty} is meant, or leave it out")
-    wanted: dict[str, Any] = {name: value for name, value in said.items() if value is not None}
+    """Cancels or retries the jobs with the given ids, or all jobs that match the filter."""
+    flags = {name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]} | notes_of(args)
+    # Probably an unset shell variable. Ignoring it would match too many jobs.
+    if "" in flags.values():
+        empty = next(name for name, value in flags.items() if value == "")
+        raise UsageError(f"--{empty} is empty: give a value, or omit the flag")
+    wanted: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
     if bool(wanted) == bool(args.ids):
         filters = ", --".join([*FILTERS[verb], *NOTES])
-        raise UsageError(f"name either jobs by their ids or a filter: --{filters}")
+        raise UsageError(f"give either job ids or a filter: --{filters}")
     if "schedule" in wanted:
         wanted["schedule_id"] = wanted.pop("schedule")
     if "older-than" in wanted:
@@ -288,15 +308,17 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         count, more = len(answer["items"]), answer["more"]
         jobs = f"{'more than ' * more}{count} jobs"
         if args.dry_run or not goes_on(f"{verb} {jobs}"):
-            print_done(args, f"{jobs}, to which nothing was done", {"count": count, "more": more})
+            print_done(args, f"{jobs} match; nothing was changed", {"count": count, "more": more})
             return 0 if args.dry_run else 1
     if wanted:
-        told: dict[str, Any] = {"count": 0}
-        with progress(lambda: way_back_from(told.get("undo"))) as tell:
+        result: dict[str, Any] = {"count": 0}
+        with progress(lambda: way_back_from(result.get("undo"))) as tell:
             chosen = {"filter": wanted, **steps.failed_steps_of(args)}
-            with_client(args, lambda client: _act_on_all(client, verb, chosen, told, tell))
+            with_client(args, lambda client: _act_on_all(client, verb, chosen, result, tell))
         print_done(
-            args, f"{past} {told['count']} jobs{way_back_for_many(args, told.get('undo'))}", told
+            args,
+            f"{past} {result['count']} jobs{way_back_for_many(args, result.get('undo'))}",
+            result,
         )
         return 0
 
@@ -326,8 +348,8 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
                 lambda: transport.json("GET", path),
                 lambda job: job["status"] == "cancelled",
             )
-            told = view if undo == "0" else view | {"undo": undo}
-            print_done(args, f"{past} job {view.get('job_id', job_id)}", told)
+            result = view if undo == "0" else view | {"undo": undo}
+            print_done(args, f"{past} job {view.get('job_id', job_id)}", result)
 
         code = await do_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):

@@ -1,1 +1,1 @@
-"""Commands that run nodes and workers."""
+"""The commands that run long-lived processes: `node`, `worker` and `dev`."""

@@ -16,8 +16,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--containers",
         metavar="IMAGES",
-        help="run the task `container`, by the engine at DOCKER_HOST: images that jobs may name, "
-        "such as python:*,registry.example.org/*, or * for all",
+        help=(
+            "enable the task `container`, using the engine at DOCKER_HOST, and allow these "
+            "images, such as python:*,registry.example.org/*, or * for all"
+        ),
     )
     option(parser, "--container-queues", help="take the task `container` from these queues only")
     option(
@@ -29,7 +31,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def rules_of(args: argparse.Namespace) -> ContainerRules:
-    """What they say."""
+    """Builds the container rules from the flags."""
     from ...executors.engine_settings import ContainerRules
 
     return ContainerRules(

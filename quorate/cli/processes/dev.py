@@ -1,7 +1,7 @@
-"""`quorate dev`: a cluster of processes on this machine, for trying things out.
+"""`quorate dev`: runs a local cluster of processes for development.
 
-Chooses the ports first, so that nothing is half started. No process manager: a child that is killed
-is reported, not restarted; one that fails by itself ends the cluster.
+Ports are chosen first, so that a conflict leaves nothing half started. This is not a process
+manager: a killed child is reported but not restarted, and a child that fails stops the cluster.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from ..options import UsageError, json_value, option, queue_names
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command. `--nodes` is a count here, so it has a variable of its own."""
+    """Adds the command's options. `--nodes` is a count here, so it has its own environment
+    variable."""
     parser.set_defaults(run=run)
     parser.add_argument("app", nargs="?", help="module:name of a Scheduler for the workers")
     parser.add_argument(
@@ -40,7 +41,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--reload",
         action="store_true",
-        help="start the workers anew when a Python file below this folder changes",
+        help="restart the workers when a Python file under the current folder changes",
     )
     option(
         parser,
@@ -52,19 +53,19 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--first-job",
         metavar="TASK=JSON",
-        help="a job to begin with and its payload: checksum=100000",
+        help="a job to run at startup, with its payload, e.g. checksum=100000",
     )
 
 
 def run(args: argparse.Namespace) -> int:
-    """Runs until Ctrl-C or SIGTERM; 1 when a child ended by itself."""
+    """Runs the cluster until Ctrl-C or SIGTERM. Returns 1 if a child process failed."""
     if args.node_count < 1 or args.workers < 0:
         raise UsageError("--nodes must be at least 1 and --workers at least 0")
     if args.reload and not args.app:
-        raise UsageError("--reload needs the code that it is for: quorate dev module:app --reload")
+        raise UsageError("--reload needs an application: quorate dev module:app --reload")
     if args.first_job:
         json_value(args.first_job.partition("=")[2] or "null")
-    queue_names(args.queues or None)  # the workers would end one after the other
+    queue_names(args.queues or None)  # Validate here, or each worker would fail.
     from .dev_ports import http_ports, raft_ports
 
     http = http_ports(args.http_base, args.node_count)

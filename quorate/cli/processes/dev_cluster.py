@@ -1,7 +1,7 @@
-"""The child processes of `quorate dev`: started in order, watched, and ended by their own pids.
+"""Starts, monitors and stops the child processes of `quorate dev`.
 
-They write to a pipe, so that each line can be printed with the name of who says it; other children
-of ours write to files (children.py).
+They write to pipes, so that each line can be printed with its process's name. The processes of
+`children.py` write to files instead.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ T = TypeVar("T")
 
 READY_SECONDS = 30.0
 STOP_SECONDS = 15.0
-RELOAD_SECONDS = 0.5  # between two looks at the code
-GRACE_SECONDS = 5  # that jobs have at the end; workers must hand them back before they are killed
-DRAIN_SECONDS = 1.0  # for what an ended child has printed; others that it left may print for ever
+RELOAD_SECONDS = 0.5  # Polling interval for source changes.
+GRACE_SECONDS = 5  # For running jobs at shutdown. Workers must hand them back before being killed.
+# How long to read an exited child's output. Its own children may keep the pipe open.
+DRAIN_SECONDS = 1.0
 HOST = "127.0.0.1"
 READ_BYTES = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
@@ -43,8 +44,8 @@ FLAGS = (
 
 
 async def lines_of(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Lines of any length: `readline` gives up at 64 KiB, and whoever prints more then waits for
-    ever. Beyond LINE_BYTES_MAX a line comes in pieces."""
+    """Yields lines of any length. `readline` fails at 64 KiB, which would block the writer forever.
+    A line longer than LINE_BYTES_MAX is yielded in chunks."""
     rest = b""
     while chunk := await stream.read(READ_BYTES):
         *lines, rest = (rest + chunk).split(b"\n")
@@ -58,7 +59,7 @@ async def lines_of(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 async def _print_lines(name: str, output: int) -> None:
-    """What comes out of a pipe."""
+    """Prints each line from a pipe, prefixed with `name`."""
     reader = asyncio.StreamReader()
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(output, "rb", 0)
@@ -69,14 +70,15 @@ async def _print_lines(name: str, output: int) -> None:
 
 
 def _child_environment() -> dict[str, str]:
-    """Ours, without what was meant for this command: every child gets its own flags."""
+    """Returns our environment without the variables of `quorate dev`. Children get explicit
+    flags."""
     mine = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
     kept = {name: value for name, value in os.environ.items() if name not in mine}
     return {**kept, "PYTHONUNBUFFERED": "1"}
 
 
 class DevCluster:
-    """The child processes."""
+    """The node and worker processes of a local cluster."""
 
     def __init__(
         self, args: argparse.Namespace, folder: Path, raft: list[int], http: list[int]
@@ -95,7 +97,7 @@ class DevCluster:
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
-        # A closed terminal tells this process alone: the others have sessions of their own.
+        # Only this process gets SIGHUP from a closed terminal: children have their own sessions.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
                 loop.add_signal_handler(number, self._stop.set)
@@ -125,13 +127,14 @@ class DevCluster:
         if not await self._ready():
             return
         await self._start_workers()
-        counts = f"{len(self._urls)} nodes and {self._args.workers} workers run"
+        counts = f"{len(self._urls)} nodes and {self._args.workers} workers running"
         steps = first_steps(self._urls, self._args.workers, self._args.first_job)
-        if (told := await self._unless_stopped(steps)) is not None:
-            print(f"{counts}; data in {self._folder}\n{told}", flush=True)
+        if (message := await self._unless_stopped(steps)) is not None:
+            print(f"{counts}; data in {self._folder}\n{message}", flush=True)
 
     async def _unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
-        """What `work` returns; None if told to stop before."""
+        """Returns the result of `work`, or cancels it and returns None if the cluster is stopped
+        first."""
         working = asyncio.ensure_future(work)
         stopped = asyncio.ensure_future(self._stop.wait())
         await asyncio.wait((working, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -156,7 +159,7 @@ class DevCluster:
             await self._spawn(self._workers, f"w{index}", command)
 
     async def _reload(self) -> None:
-        """Starts the workers anew with each change of the code."""
+        """Restarts the workers whenever the source code changes."""
         sources = Sources(Path.cwd())
         while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
@@ -165,13 +168,13 @@ class DevCluster:
             changed = await asyncio.to_thread(sources.changed)
             if changed is None or self._stop.is_set():
                 continue
-            print(f"{changed} has changed: the workers start anew", flush=True)
+            print(f"{changed} has changed: restarting the workers", flush=True)
             old, self._workers = self._workers, {}
             await self._end_all(old)
             await self._start_workers()
 
     async def _spawn(self, group: dict[str, Process], name: str, command: list[str]) -> None:
-        # With a pipe of asyncio's, `wait` would also wait for whatever the child leaves behind.
+        # With an asyncio pipe, `wait` would also wait for the child's own children.
         output, its_end = os.pipe()
         try:
             process = await asyncio.create_subprocess_exec(
@@ -180,8 +183,8 @@ class DevCluster:
                 stdout=its_end,
                 stderr=STDOUT,
                 env=_child_environment(),
-                # Its own session: the terminal's Ctrl-C reaches only this process, which then ends
-                # workers before nodes.
+                # With its own session, the child does not get the terminal's Ctrl-C. This process
+                # then stops the workers before the nodes.
                 start_new_session=True,
             )
         finally:
@@ -202,23 +205,31 @@ class DevCluster:
         if code == 0 and name in self._workers:
             print(f"{name} has left", flush=True)  # drained
         elif self._args.reload and name in self._workers:
-            print(f"{name} ended with exit code {code}; it waits for the next change", flush=True)
+            print(
+                f"{name} ended with exit code {code}; it restarts after the next code change",
+                flush=True,
+            )
         elif code == -signal.SIGKILL and self._others_live():
-            told = f"{name} (pid {process.pid}) was killed; the others go on. To start it again:"
-            print(f"{told}\n  {shlex.join(command)}", flush=True)
+            message = (
+                f"{name} (pid {process.pid}) was killed; the others keep running. To start it "
+                "again:"
+            )
+            print(f"{message}\n  {shlex.join(command)}", flush=True)
         elif name in self._workers and await self._lacks_key():
-            told = f"the cluster asks for keys, and {name} has none. To start it again:"
-            print(f"{told}\n  QUORATE_KEY=... {shlex.join(command)}", flush=True)
+            message = f"the cluster requires API keys, and {name} has none. To start it again:"
+            print(f"{message}\n  QUORATE_KEY=... {shlex.join(command)}", flush=True)
         else:
-            self._died = f"{name} (pid {process.pid}) ended by itself with exit code {code}"
+            self._died = f"{name} (pid {process.pid}) exited unexpectedly with exit code {code}"
             self._stop.set()
 
     def _others_live(self) -> bool:
-        """Trying out a failure is what a local cluster is for; it ends with its last node."""
+        """Returns whether any node is running. Users kill nodes to try failover, so the cluster
+        runs until its last node exits."""
         return any(node.returncode is None for node in self._nodes.values())
 
     async def _lacks_key(self) -> bool:
-        """Whoever tries `quorate access init` here does not mean to end the cluster."""
+        """Returns whether the cluster requires a key that we lack. Trying `quorate access init`
+        must not stop the cluster."""
         async with Client(self._urls) as client:
             with contextlib.suppress(QuorateError):
                 access = await client.access.status()
@@ -226,7 +237,7 @@ class DevCluster:
         return False
 
     async def _ready(self) -> bool:
-        """True once every node says it is ready; False when told to stop meanwhile."""
+        """Waits until every node is ready. Returns False if the cluster is stopped first."""
         import aiohttp
 
         loop = asyncio.get_running_loop()
@@ -246,7 +257,7 @@ class DevCluster:
         return not self._stop.is_set()
 
     async def _end(self, group: dict[str, Process]) -> None:
-        """SIGTERM for all, SIGKILL for those that need longer than STOP_SECONDS."""
+        """Begins the shutdown and stops a group: SIGTERM, then SIGKILL after STOP_SECONDS."""
         self._stop.set()
         await self._end_all(group)
 

@@ -1,4 +1,4 @@
-"""On which ports `quorate dev` listens: the given ones, or the first that are free."""
+"""Chooses the ports for `quorate dev`: the given ones, or the first free range."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ TRIES = 50
 
 
 def http_ports(given: int | None, count: int) -> list[int]:
-    """UsageError where the given range is taken."""
+    """Returns the HTTP ports. Raises UsageError if the given range is in use."""
     if given is None:
         return first_free(8001, count)
     return _require_free(given, count, "--http-base")
 
 
 def raft_ports(given: int | None, count: int, data: Path | None) -> list[int]:
-    """Nodes are known to each other by these, so those of existing data stay what they are."""
+    """Returns the Raft ports. They are part of the node ids, so existing data keeps its ports."""
     if given is not None:
         return _require_free(given, count, "--raft-base")
     known = _known_port(data / "n1") if data else None
@@ -32,14 +32,15 @@ def raft_ports(given: int | None, count: int, data: Path | None) -> list[int]:
     ports = [known + index for index in range(count)]
     if taken := _taken(ports):
         raise UsageError(
-            f"port {taken[0]} is not free, and the nodes of {data} are known by it: does their "
-            "cluster run already? End it there with Ctrl-C, or choose another folder with --data"
+            f"port {taken[0]} is not free, and the nodes in {data} must use it. If their "
+            "cluster is already running, stop it with Ctrl-C; or choose another folder "
+            "with --data"
         )
     return ports
 
 
 def _known_port(folder: Path) -> int | None:
-    """The port that a node's data folder belongs to; None for a new one."""
+    """Returns the Raft port recorded in a node's data folder, or None for a new folder."""
     with suppress(OSError, ValueError, KeyError):
         identity = json.loads((folder / "identity.json").read_bytes())
         return int(identity["node_id"].rpartition(":")[2])
@@ -47,18 +48,18 @@ def _known_port(folder: Path) -> int | None:
 
 
 def first_free(first: int, count: int) -> list[int]:
-    """The first range from there on in which nobody listens."""
+    """Returns the first range of `count` free ports at or after `first`."""
     for base in range(first, first + STEP * TRIES, STEP):
         ports = [base + index for index in range(count)]
         if not _taken(ports):
             return ports
-    raise UsageError(f"no {count} neighbouring ports from {first} on are free")
+    raise UsageError(f"found no {count} consecutive free ports starting at {first}")
 
 
 def _require_free(base: int, count: int, flag: str) -> list[int]:
     ports = [base + index for index in range(count)]
     if ports[-1] > PORT_MAX:
-        raise UsageError(f"{flag}: {ports[-1]} is no port; the last one is {PORT_MAX}")
+        raise UsageError(f"{flag}: {ports[-1]} is not a valid port; the highest is {PORT_MAX}")
     if taken := _taken(ports):
         port, reason = taken
         raise UsageError(
@@ -69,7 +70,7 @@ def _require_free(base: int, count: int, flag: str) -> list[int]:
 
 
 def _taken(ports: list[int]) -> tuple[int, str] | None:
-    """The first port that cannot be listened on, and why."""
+    """Returns the first port that cannot be bound, with the reason, or None."""
     for port in ports:
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -23,20 +23,22 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--ray",
         metavar="URL",
-        help="run the task `ray`, by the Jobs API at this address, such as http://head:8265",
+        help="run the task `ray`, using the Jobs API at this address, such as http://head:8265",
     )
     option(parser, "--ray-queues", help="take the task `ray` from these queues only")
     option(
         parser,
         "--dask",
         metavar="ADDRESS",
-        help="run the task `dask`, by the scheduler at this address, such as tcp://scheduler:8786",
+        help=(
+            "run the task `dask`, using the scheduler at this address, such as tcp://scheduler:8786"
+        ),
     )
     option(parser, "--dask-queues", help="take the task `dask` from these queues only")
 
 
 def engines_of(args: argparse.Namespace) -> Engines:
-    """What they say."""
+    """Builds the engine settings from the flags."""
     from ...executors.engine_settings import Engines
 
     return Engines(args.kubernetes or "", args.ray or "", args.dask or "")

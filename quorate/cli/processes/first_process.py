@@ -1,10 +1,10 @@
-"""A process that looks after the worker, which is its child.
+"""A supervisor process that runs the worker as its child.
 
-As process 1 of a container it owes more than others: a worker's commands may leave children behind,
-whose parent it is then, and as zombies they would hold up whoever waits for their group to end.
+As PID 1 of a container, it reaps the orphans that a worker's commands leave behind. As zombies,
+they would block anything that waits for their process group.
 
-Where it is asked to, it starts a worker again that somebody else has ended: a crash in a C library,
-`os._exit`, or the system for want of memory.
+On request, it also restarts a worker that died unexpectedly: from a crash in a C library,
+`os._exit` or the out-of-memory killer.
 """
 
 from __future__ import annotations
@@ -20,71 +20,71 @@ from .parent import end_with
 logger = logging.getLogger("quorate.worker")
 
 PASSED_ON = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
-ENDING = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")  # of these, no worker begins after them
+ENDING = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")  # No restart follows these.
 PAUSE_FIRST_SECONDS = 0.1
 PAUSE_MAX_SECONDS = 30.0
-STEADY_SECONDS = 60.0  # after so long it is no crash of the start any more
-LEFT, ANEW = b"left", b"anew"  # what a worker says before it ends
+STEADY_SECONDS = 60.0  # After this much uptime, the restart backoff is reset.
+LEFT, ANEW = b"left", b"anew"  # What a worker writes to the pipe before a planned exit.
 
-_said_by_child = -1  # the end of a pipe, in a child that is started again if it ends unsaid
+_exit_pipe = -1  # In a supervised child, the write end of that pipe.
 
 
 def leave_first_place(*, restarts: bool = False) -> None:
-    """If this is process 1, or `restarts`, the caller goes on in a child, and this one only looks
-    after it."""
+    """Forks if this process is PID 1 or `restarts` is set. The call returns in the child, and the
+    parent becomes its supervisor."""
     if os.getpid() == 1 or restarts:
-        _Guardian(restarts).look_after()
+        _Supervisor(restarts).supervise()
 
 
 def say_left() -> None:
-    """The worker ends because it wants to."""
-    if _said_by_child >= 0:
-        os.write(_said_by_child, LEFT)
+    """Tells the supervisor that the worker is exiting on purpose."""
+    if _exit_pipe >= 0:
+        os.write(_exit_pipe, LEFT)
 
 
 def begin_anew() -> None:
-    """Another worker begins, and this process ends; returns where nobody would see to that."""
-    if _said_by_child >= 0:
-        os.write(_said_by_child, ANEW)
+    """Asks the supervisor for a restart and exits. Returns if no supervisor would restart it."""
+    if _exit_pipe >= 0:
+        os.write(_exit_pipe, ANEW)
         os._exit(0)
 
 
-class _Guardian:
+class _Supervisor:
     def __init__(self, restarts: bool) -> None:
         self._restarts = restarts
         self._child = 0
-        self._told = 0  # the signal that asked for the end
+        self._stop_signal = 0  # The signal that requested the shutdown.
         self._numbers = [getattr(signal, name) for name in PASSED_ON]
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # nohup: it is to go on
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # Under nohup, keep ignoring SIGHUP.
             self._numbers.remove(signal.SIGHUP)
 
-    def look_after(self) -> None:
-        """Returns in the child only."""
+    def supervise(self) -> None:
+        """Forks and supervises the worker. Returns only in the child."""
         pause_s = PAUSE_FIRST_SECONDS
         while True:
             began_s = time.monotonic()
-            heard, said = os.pipe()
-            if not self._fork(said):
-                os.close(heard)
+            read_end, write_end = os.pipe()
+            if not self._fork(write_end):
+                os.close(read_end)
                 return
-            os.close(said)
+            os.close(write_end)
             code = self._wait()
-            os.set_blocking(heard, False)  # a child of the worker may live on with its end
-            said_last = _read(heard)
-            os.close(heard)
-            if said_last == LEFT or self._told or not self._restarts:
+            os.set_blocking(read_end, False)  # A child of the worker may still hold the write end.
+            last_message = _read(read_end)
+            os.close(read_end)
+            if last_message == LEFT or self._stop_signal or not self._restarts:
                 os._exit(code if code >= 0 else 128 - code)
-            if said_last == ANEW:
+            if last_message == ANEW:
                 continue
             if time.monotonic() - began_s > STEADY_SECONDS:
                 pause_s = PAUSE_FIRST_SECONDS
-            logger.error("%s; it is started again in %.1f s", _how(code), pause_s)
+            logger.error("%s; it is started again in %.1f s", _describe_exit(code), pause_s)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_SECONDS)
 
-    def _fork(self, said: int) -> int:
-        """The child's id; 0 in the child."""
-        global _said_by_child
+    def _fork(self, write_end: int) -> int:
+        """Forks, and returns the child's pid in the parent and 0 in the child."""
+        global _exit_pipe
         before = signal.pthread_sigmask(signal.SIG_BLOCK, self._numbers)
         parent = os.getpid()
         self._child = os.fork()
@@ -92,27 +92,27 @@ class _Guardian:
             for number in self._numbers:
                 signal.signal(number, self._pass_on)
         else:
-            _said_by_child = said if self._restarts else -1
+            _exit_pipe = write_end if self._restarts else -1
             for number in self._numbers:
                 is_interrupt = number == signal.SIGINT
                 signal.signal(
                     number, signal.default_int_handler if is_interrupt else signal.SIG_DFL
                 )
-            # Whoever kills the process that is to be seen from outside means the worker.
+            # Killing the supervisor, whose pid is the visible one, must also kill the worker.
             end_with(parent, signal.SIGKILL)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return self._child
 
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
         if signal.Signals(number).name in ENDING:
-            self._told = number
-        if not self._child:  # it has ended, and no other one has begun
+            self._stop_signal = number
+        if not self._child:  # Between an exit and the restart.
             os._exit(128 + number)
         if number != signal.SIGINT or not _has_terminal():
             os.kill(self._child, number)
 
     def _wait(self) -> int:
-        """The exit code of the child, once it has ended; less than 0 if a signal has killed it."""
+        """Reaps processes until the child exits. Returns its exit code, negative for a signal."""
         while True:
             pid, status = os.wait()
             if pid == self._child:
@@ -127,9 +127,9 @@ def _read(descriptor: int) -> bytes:
         return b""
 
 
-def _how(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code >= 0:
-        return f"the worker's process ended with exit code {code}, which no worker asked for"
+        return f"the worker's process ended unexpectedly with exit code {code}"
     try:
         name = signal.Signals(-code).name
     except ValueError:
@@ -139,5 +139,5 @@ def _how(code: int) -> str:
 
 
 def _has_terminal() -> bool:
-    """Ctrl-C goes to all processes of the terminal: the child has heard it."""
+    """Returns whether we are in a terminal's foreground, where the child gets Ctrl-C directly."""
     return os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()

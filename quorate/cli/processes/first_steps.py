@@ -1,4 +1,5 @@
-"""What `quorate dev` says once all runs: how a first job went, and what to type next."""
+"""Builds the message that `quorate dev` prints when ready: the first job's result and commands to
+try next."""
 
 from __future__ import annotations
 
@@ -14,23 +15,23 @@ from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
 from ..options import json_value
 
-WORKERS_SECONDS = 15.0  # one whose code is broken never comes
+WORKERS_SECONDS = 15.0  # A worker whose code is broken never registers.
 JOB_SECONDS = 60.0
 
 
 async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
     """Runs `job` (TASK=JSON) if there is one, and returns what to print."""
     task, payload = (job or "simulate").partition("=")[::2]
-    told = []
+    lines = []
     async with Client(urls, retry_seconds=5) as client:
-        # What they say at their start would push the next steps out of sight.
+        # Wait for the workers, or their startup logs would scroll this message away.
         with suppress(QuorateError, TimeoutError):
             async with asyncio.timeout(WORKERS_SECONDS):
                 while len(await client.workers.list()) < workers:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
         if job:
-            told.append(await _run(client, task, payload))
-    return "\n".join([*told, *_next_steps(urls[0], task, payload)])
+            lines.append(await _run(client, task, payload))
+    return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
 
 
 async def _run(client: Client, task: str, payload: str) -> str:
@@ -43,7 +44,8 @@ async def _run(client: Client, task: str, payload: str) -> str:
 
 
 def _next_steps(url: str, task: str, payload: str) -> list[str]:
-    """Whole paths, as a second terminal is in another folder and has no environment activated."""
+    """Returns commands to try, with full paths: a second terminal may have another folder and no
+    active virtual environment."""
     script = Path(sys.executable).with_name("quorate")
     program = [str(script)] if script.exists() else [sys.executable, "-m", "quorate"]
     is_found = url == DEFAULT_NODES[0] and "QUORATE_NODES" not in os.environ
@@ -55,5 +57,5 @@ def _next_steps(url: str, task: str, payload: str) -> list[str]:
             f"  {shlex.join([*program, *command, *nodes])}"
             for command in (submit, ["jobs", "list"], ["cluster", "status"])
         ),
-        "Ctrl-C ends all of it",
+        "Ctrl-C stops the cluster",
     ]

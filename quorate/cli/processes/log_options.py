@@ -1,4 +1,4 @@
-"""The flags of a worker about logs: its own and those of its jobs."""
+"""The logging flags of a worker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--log-prints",
         action="store_true",
-        help="what jobs print is kept in their logs, too",
+        help="also capture what jobs print in their logs",
     )
     option(
         parser,
@@ -26,5 +26,5 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--log-level",
         choices=("debug", "info", "warning", "error"),
         default="info",
-        help="of the worker's own log on stderr (info)",
+        help="the level of the worker's own log on stderr (info)",
     )

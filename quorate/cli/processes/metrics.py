@@ -1,4 +1,4 @@
-"""`--metrics` of commands that run a worker."""
+"""The `--metrics` flag of the commands that run a worker."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ if TYPE_CHECKING:
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
-    """Declares it."""
+    """Adds the `--metrics` flag."""
     option(
         parser,
         "--metrics",
         metavar="ADDRESS",
-        help="where Prometheus finds what this worker does: 9464, or 0.0.0.0:9464 for other "
-        "machines",
+        help=(
+            "serve Prometheus metrics at this address: 9464, or 0.0.0.0:9464 to allow other "
+            "machines"
+        ),
     )
 
 
 def serve(address: str | None, worker: Worker) -> None:
-    """From now on, if an address is given."""
+    """Starts serving the worker's metrics, if an address is given."""
     if not address:
         return
     serve_metrics = extend.hook("metrics.serve")

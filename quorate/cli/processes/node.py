@@ -1,6 +1,6 @@
-"""`quorate node`: one node of a cluster, with the settings of `node.py`.
+"""`quorate node`: runs one node of a cluster, with the same settings as `node.py`.
 
-The server is a program of its own, which takes this one's place: same process, same exit codes.
+The server is a separate program that replaces this one through exec, and keeps the process id.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from .first_process import leave_first_place
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command. What follows it is the server's business, `--help` included."""
+    """Sets up the command. The server parses all its arguments, including `--help`."""
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Does not return."""
+    """Replaces this process with the server, and does not return."""
     leave_first_place()
     os.execv(sys.executable, command_of("cluster.main", *args.rest))

@@ -1,7 +1,7 @@
-"""`python -m MODULE` for the node's own code, but an interrupt ends it quietly.
+"""Runs a server module like `python -m MODULE`, but exits without a traceback on Ctrl-C.
 
-It may take a while, beside a node that serves: so whoever else wants the CPU gets it first, and it
-goes on for nobody when the command that asked is gone.
+The module may run for long next to a live node. It therefore runs at low CPU priority, and exits
+when its parent process does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NICE = 10
 
 
 def _leave(number: int, frame: FrameType | None) -> None:
-    """With what tidies up behind it, such as temporary folders."""
+    """Exits through SystemExit, so that cleanup such as removing temporary folders still runs."""
     sys.exit(128 + number)
 
 

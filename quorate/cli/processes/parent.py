@@ -1,4 +1,4 @@
-"""Ends this process with the one that started it, also where that one was killed."""
+"""Ends this process when its parent exits, even if the parent was killed."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ import threading
 import time
 
 PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of Linux
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 def end_with(parent: int, sent: signal.Signals) -> None:
-    """This process gets the signal as soon as its `parent` is gone."""
+    """Arranges for this process to receive the signal `sent` when `parent` exits."""
     try:
         ctypes.CDLL(None).prctl(PARENT_DEATH_SIGNAL, sent)
-    except (AttributeError, OSError):  # no Linux
-        threading.Thread(target=_look_for, args=(parent, sent), daemon=True).start()
+    except (AttributeError, OSError):  # Not Linux.
+        threading.Thread(target=_poll_parent, args=(parent, sent), daemon=True).start()
     if os.getppid() != parent:
         os._exit(1)
 
 
-def _look_for(parent: int, sent: signal.Signals) -> None:
+def _poll_parent(parent: int, sent: signal.Signals) -> None:
     while os.getppid() == parent:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
     os.kill(os.getpid(), sent)

@@ -1,4 +1,4 @@
-"""What a worker costs, for `quorate report --cost`."""
+"""The flags that declare a worker's price, for `quorate report --cost`."""
 
 from __future__ import annotations
 
@@ -11,22 +11,26 @@ NAMES = ("price", "regular_price", "preemptible", "off_peak")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the options."""
-    option(parser, "--price", help="of an hour of the whole worker, as 0.12/h: jobs pay by slots")
+    """Adds the options of the command to its parser."""
+    option(
+        parser,
+        "--price",
+        help="the hourly price of the whole worker, e.g. 0.12/h; jobs are charged by slot",
+    )
     option(
         parser,
         "--regular-price",
-        help="what it costs if not --preemptible or --off-peak: the report tells what was saved",
+        help="the price without the --preemptible or --off-peak discount, to report savings",
     )
-    option(parser, "--off-peak", help="local hours in which --price holds, as 22:00-06:00")
+    option(parser, "--off-peak", help="the local hours in which --price applies, e.g. 22:00-06:00")
     option(
         parser,
         "--preemptible",
         action="store_true",
-        help="the machine may be taken back at any time, as spot instances are",
+        help="the machine may be reclaimed at any time, like a spot instance",
     )
 
 
 def said(args: argparse.Namespace) -> dict[str, Any]:
-    """For `Worker`."""
+    """Returns the price flags as keyword arguments for `Worker`."""
     return {name: getattr(args, name) for name in NAMES}

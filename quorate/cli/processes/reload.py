@@ -1,4 +1,4 @@
-"""Sees that Python files of a program have changed, for `quorate dev --reload`."""
+"""Detects changes to Python files, for `quorate dev --reload`."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ FILES_MAX = 20_000
 
 
 class Sources:
-    """All Python files below a folder, but for hidden folders and installed packages."""
+    """Watches the Python files under a folder, except hidden folders and installed packages."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._seen = self._look()
+        self._seen = self._scan()
 
     def changed(self) -> str | None:
-        """The name of one that is new, changed or gone since the last call."""
-        before, self._seen = self._seen, self._look()
+        """Returns the path of a file that was added, changed or removed since the last call, or
+        None."""
+        before, self._seen = self._seen, self._scan()
         if before == self._seen:
             return None
         different = before.items() ^ self._seen.items()
         return os.path.relpath(min(different)[0], self._root)
 
-    def _look(self) -> dict[str, int]:
+    def _scan(self) -> dict[str, int]:
         found: dict[str, int] = {}
         for folder, names, files in os.walk(self._root):
             names[:] = [n for n in names if n not in SKIPPED and not n.startswith(".")]
@@ -33,6 +34,6 @@ class Sources:
                     path = os.path.join(folder, name)  # noqa: PTH118 - thousands, twice a second
                     try:
                         found[path] = os.stat(path).st_mtime_ns  # noqa: PTH116
-                    except OSError:  # gone meanwhile
+                    except OSError:  # Deleted during the scan.
                         continue
         return found

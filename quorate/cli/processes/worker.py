@@ -45,44 +45,52 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 
 HERE = str(Path(__file__).parents[2])  # this package
-SPARE_SECONDS = 0.5  # for a worker that ends by itself just in time
+SPARE_SECONDS = 0.5  # Extra time for a worker that exits just at its deadline.
 EXIT_FAILED = 1
 EXIT_ABORTED = 130
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options of the command to its parser."""
     command(parser, run, ["--nodes", "--key-file"])
     parser.add_argument(
         "app",
         nargs="?",
-        help="module:name of a Scheduler, or of a Celery of quorate.celery; without it only the "
-        "built-in tasks",
+        help=(
+            "module:name of a Scheduler or a quorate.celery app; if omitted, only the "
+            "built-in tasks run"
+        ),
     )
     add_options(parser)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Those of every command that runs a worker."""
-    option(parser, "--slots", type=int, help="jobs at the same time (16)")
+    """Adds the options of every command that runs a worker."""
+    option(parser, "--slots", type=int, help="how many jobs to run at once (16)")
     option(
         parser,
         "--processes",
         type=_process_count,
-        help="run plain functions in so many processes, not threads: for work that computes, or "
-        "may crash; then this is the number of slots, too. `auto`: one per core",
+        help=(
+            "run synchronous functions in this many processes instead of threads, for work "
+            "that is CPU-bound or may crash; also sets the number of slots. `auto`: one per "
+            "core"
+        ),
     )
     option(
         parser,
         "--process-jobs-max",
         type=int,
-        help="replace a process after so many jobs (1000); 0: never",
+        help="replace a process after this many jobs; 0: never (1000)",
     )
     option(
         parser,
         "--process-memory-max",
         type=size,
-        help="replace a process that holds more memory after a job, such as 500MB; 0: never (0)",
+        help=(
+            "replace a process that uses more than this much memory after a job, such as "
+            "500MB; 0: never (0)"
+        ),
     )
     option(parser, "--no-command", action="store_true", help="do not run the task `command`")
     option(parser, "--no-http", action="store_true", help="do not run the task `http`")
@@ -94,60 +102,79 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser,
         "--http-to",
         default="any",
-        help="where the task `http` may connect to: any (but where clouds hand out credentials), "
-        "public, or networks like 10.2.0.0/16, separated by commas (any)",
+        help=(
+            "where the task `http` may connect: any (except cloud metadata services), "
+            "public, or networks like 10.2.0.0/16, separated by commas (any)"
+        ),
     )
     option(
         parser,
         "--sandbox",
         action="store_true",
-        help="commands, and functions that have a process, have no network and write to temporary "
-        "files only (Linux)",
+        help=(
+            "deny network access to commands and to functions that run in processes, and let "
+            "them write only temporary files (Linux)"
+        ),
     )
-    what = "of each command, and of each function that has a process"
-    option(parser, "--job-memory-max", type=size, default=0, help=f"memory {what}, such as 1GB")
-    option(parser, "--job-cpu-max", type=seconds, default=0, help=f"CPU time {what}, such as 10min")
-    option(parser, "--job-files-max", type=int, default=0, help=f"open files {what}")
-    option(parser, "--job-file-size-max", type=size, default=0, help=f"size of files {what}")
+    what = "for each command and each function that runs in a process"
+    option(
+        parser, "--job-memory-max", type=size, default=0, help=f"memory limit {what}, such as 1GB"
+    )
+    option(
+        parser,
+        "--job-cpu-max",
+        type=seconds,
+        default=0,
+        help=f"CPU time limit {what}, such as 10min",
+    )
+    option(parser, "--job-files-max", type=int, default=0, help=f"limit on open files {what}")
+    option(parser, "--job-file-size-max", type=size, default=0, help=f"file size limit {what}")
     option(
         parser,
         "--restart",
         action="store_true",
-        help="start the worker again if a task or the system has killed it; always so with "
-        "--processes",
+        help="restart the worker if a task or the system kills it; implied by --processes",
     )
     option(
         parser,
         "--large-outputs",
         metavar="ADDRESS",
-        help="where large outputs go, such as s3://bucket/outputs or file:///shared/outputs",
+        help=(
+            "where to store large outputs, such as s3://bucket/outputs or file:///shared/outputs"
+        ),
     )
     metrics.add_option(parser)
     option(parser, "--queues", help="queues to serve, separated by commas")
-    option(parser, "--name", scope="worker", help="how the worker is shown (host-pid)")
+    option(parser, "--name", scope="worker", help="the worker's display name (host-pid)")
     option(
         parser,
         "--label",
         action="append",
         metavar="NAME=VALUE",
-        help="what jobs may require or avoid, as zone=eu; may be given more than once",
+        help=("a label that jobs can require or avoid, e.g. zone=eu; may be given more than once"),
     )
     option(
         parser,
         "--resource",
         action="append",
         metavar="NAME=AMOUNT",
-        help="what jobs may take, as gpu=2; may be given more than once",
+        help="a resource that jobs can reserve, e.g. gpu=2; may be given more than once",
     )
     price_options.add(parser)
-    option(parser, "--release", help="of the code, as 4f2c: for jobs that ask for the same")
+    option(
+        parser,
+        "--release",
+        help="the release of the worker's code, e.g. 4f2c, for jobs that are pinned to a release",
+    )
     option(
         parser,
         "--outbox",
         action="append",
         metavar="DATABASE",
-        help="hand on the jobs that transactions have left there, such as postgresql://host/shop; "
-        "may be given more than once",
+        help=(
+            "relay jobs from the transactional outbox in this database, such as "
+            "postgresql://host/shop; may be given more than once"
+        ),
     )
     option(
         parser,
@@ -160,7 +187,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser,
         "--grace-seconds",
         type=seconds,
-        help="how long running jobs may go on after a signal (5)",
+        help="how long running jobs may continue after a stop signal (5)",
     )
     log_options.add(parser)
 
@@ -171,14 +198,15 @@ def _process_count(text: str) -> int:
             return int(text)
         except ValueError:
             raise argparse.ArgumentTypeError(f"{text!r} is neither a number nor auto") from None
-    if hasattr(os, "sched_getaffinity"):  # Linux: those that this process may use
+    # On Linux, count only the cores that this process may use.
+    if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 def run(args: argparse.Namespace) -> int:
-    """Runs the worker; 0 after a clean leave."""
-    queues = queue_names(args.queues or None)  # then `default`
+    """Runs the worker, and returns 0 after a clean shutdown."""
+    queues = queue_names(args.queues or None)  # None means the queue `default`.
     configure(args.log_level.upper(), is_json=args.log_format == "json")
     leave_first_place(restarts=args.restart or bool(args.processes))
     try:
@@ -196,7 +224,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
     forks = app is not None and app._prepare_worker(_flags(args, queues))
-    said = _said(args, app)
+    said = _settings(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)
     asked = {
@@ -245,7 +273,10 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         for sentence in what_strangers_may([worker, *worker.beside]):
             logger.info("%s", sentence)
         if worker.sandbox and (free := unconfined(worker)):
-            logger.warning("no sandbox holds %s: they have no process each", ", ".join(free))
+            logger.warning(
+                "the sandbox does not apply to %s: these tasks do not run in their own processes",
+                ", ".join(free),
+            )
         try:
             async with _relays(args.outbox, app, nodes):
                 await worker.run(handle_signals=True)
@@ -255,7 +286,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 await app.client.close()
 
     gc.collect()
-    gc.freeze()  # what was imported stays: looking through it again and again costs every job
+    gc.freeze()  # Imported objects stay alive, so the collector need not scan them again.
     fork_server = _fork_server(args) if forks and said.processes else None
     try:
         _run_fast(main())
@@ -266,13 +297,14 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         if worker is None or not worker.needs_restart:
             raise
     if worker is not None and worker.needs_restart:
-        _start_anew()
+        _restart()
     _exit_if_threads_remain()
     return 0
 
 
 def _application(args: argparse.Namespace, nodes: str | None) -> Scheduler | None:
-    """Loads it with the worker's settings, because its jobs submit others and wait for them."""
+    """Loads the application with the worker's settings, which its jobs need to submit other
+    jobs."""
     for name in ("large_outputs", "release"):
         if value := getattr(args, name):
             os.environ[f"QUORATE_{name.upper()}"] = value
@@ -299,14 +331,14 @@ def _fork_server(args: argparse.Namespace) -> ForkServer | None:
     return ForkServer(serve)
 
 
-def _said(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults:
-    """The flags, and for the others what the application wants."""
+def _settings(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults:
+    """Returns the worker settings: the flags, with the application's defaults for the rest."""
     from ...application.worker_defaults import WorkerDefaults
 
     wanted = WorkerDefaults() if app is None else app.worker_defaults
     names = WorkerDefaults.__struct_fields__
     said = {name: value for name in names if (value := getattr(args, name)) is not None}
-    if said.keys() & {"slots", "processes"}:  # one of them decides about both
+    if said.keys() & {"slots", "processes"}:  # Either flag overrides both defaults.
         wanted = replace(wanted, slots=None, processes=None)
     return replace(wanted, **said)
 
@@ -315,7 +347,7 @@ def _said(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults:
 async def _relays(
     databases: list[str] | None, app: Scheduler | None, nodes: str | None
 ) -> AsyncIterator[None]:
-    """Beside the worker."""
+    """Runs an outbox relay for each database while the block is active."""
     async with AsyncExitStack() as relays:
         for database in databases or ():
             make_relay = extend.hook("outbox.relay")
@@ -327,8 +359,8 @@ async def _relays(
 
 
 def _run_fast(work: Coroutine[Any, Any, None]) -> None:
-    """On uvloop where it is installed. Only the end of `work` ends it: what a job does beside its
-    own coroutine may stop the loop, as `sys.exit()` in a task of a TaskGroup does."""
+    """Runs `work` to completion, on uvloop if it is installed. The loop is restarted if a job stops
+    it, as `sys.exit()` in a task of a TaskGroup does."""
     import asyncio
 
     new_loop = None
@@ -346,29 +378,33 @@ def _run_fast(work: Coroutine[Any, Any, None]) -> None:
                 loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
                 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-                    raise  # Ctrl-C before the worker listens for it
+                    raise  # Ctrl-C before the worker has installed its handler.
                 how = repr(error)
             if not task.done():
-                logger.warning("a job has stopped the event loop by %s: going on", how)
+                logger.warning("a job has stopped the event loop by %s; the worker continues", how)
         task.result()
 
 
-def _start_anew() -> None:
-    """The same program in the same process: what hung in a thread ends here."""
+def _restart() -> None:
+    """Restarts the worker, through its supervisor or exec. This ends any hung threads."""
     _flush()
     begin_anew()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def _end_in_time(worker: Worker) -> None:
-    """Hooks may wait for what hangs, as the pool of a database does for its connections. At its end
-    Python waits for threads, processes and exit handlers that tasks have left behind."""
+    """Starts a timer that forces an exit or restart at the shutdown deadline. Hooks can hang, such
+    as a database pool that waits for its connections, and Python waits at exit for the threads,
+    processes and exit handlers that tasks have left behind."""
     import threading
 
     def end() -> None:
         if worker.needs_restart:
-            _start_anew()
-        logger.warning("ending without a hook, thread, process or exit handler that does not end")
+            _restart()
+        logger.warning(
+            "forcing the exit, because a hook, thread, process or exit handler did not "
+            "finish in time"
+        )
         _exit_now(0 if worker.has_left else EXIT_FAILED)
 
     timer = threading.Timer(worker.left_seconds() + SPARE_SECONDS, end)
@@ -377,7 +413,8 @@ def _end_in_time(worker: Worker) -> None:
 
 
 def _exit_if_threads_remain() -> None:
-    """A job's thread that ignores its stop flag would keep the interpreter alive for ever."""
+    """Forces an exit if a job's thread ignores its stop flag, which would keep Python alive
+    forever."""
     import threading
 
     if any(thread.name.startswith("quorate-job") for thread in threading.enumerate()):
@@ -397,7 +434,7 @@ def _flush() -> None:
 
 
 def _where(error: BaseException) -> str:
-    """The innermost place in a file of the user's; a syntax error says its own."""
+    """Returns the innermost traceback location in the user's code. A syntax error has its own."""
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
@@ -409,11 +446,12 @@ def _where(error: BaseException) -> str:
 
 
 def load_module(spec: str) -> tuple[ModuleType, str]:
-    """Imports `module:name`, without a name `app`. UsageError says what is wrong."""
+    """Imports the module of `module:name`, and returns it with the name, by default `app`. Raises
+    UsageError."""
     from ...application import django_project
 
     module_name, _, name = spec.partition(":")
-    file = Path(module_name)  # as a shell completes it
+    file = Path(module_name)  # Shell completion produces a path.
     if "/" in module_name or (file.suffix == ".py" and file.is_file()):
         is_below = not file.is_absolute() and ".." not in file.parts
         meant = ".".join(file.with_suffix("").parts) if is_below else file.stem
@@ -427,14 +465,14 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
         return importlib.import_module(module_name), name or "app"
     except ModuleNotFoundError as error:
         raise UsageError(f"cannot import {module_name!r}: {error}") from error
-    except Exception as error:  # whatever the user's module does when it is loaded
+    except Exception as error:  # Importing user code can raise anything.
         raise UsageError(
             f"cannot import {module_name!r}: {type(error).__name__}: {error}{_where(error)}"
         ) from error
 
 
 def load_app(spec: str) -> Scheduler:
-    """The Scheduler at `module:name`. UsageError says what is wrong."""
+    """Loads the Scheduler at `module:name`. Raises UsageError."""
     from ...application.carriers import has_scheduler, scheduler_of
     from ...errors import TaskDefinitionError
 
@@ -443,7 +481,7 @@ def load_app(spec: str) -> Scheduler:
         app = scheduler_of(getattr(module, name, None), module.__name__)
     except TaskDefinitionError as error:
         raise UsageError(str(error)) from error
-    except Exception as error:  # modules with tasks that are only imported now
+    except Exception as error:  # Task modules may be imported only at this point.
         raise UsageError(
             f"cannot load {spec!r}: {type(error).__name__}: {error}{_where(error)}"
         ) from error

@@ -1,1 +1,1 @@
-"""Commands about schedules."""
+"""The subcommands of `quorate schedules`: defining, previewing and operating schedules."""

@@ -1,7 +1,7 @@
-"""The file of `schedules apply`: TOML or JSON, as people and programs save it.
+"""Reads the TOML or JSON file of `schedules apply`.
 
-What it says counts as a whole: a key that would be dropped, or a table with a misspelt name, is
-refused before anything is applied.
+The file is validated as a whole. A key that would be ignored, or a misspelt table name, is rejected
+before anything is applied.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from ..options import UsageError
 
 SEVERAL = "schedules"
 MOMENTS = ("start_at", "end_at", "anchor", "at")
-# What `schedules list` and `show` tell beside the definition.
+# Read-only fields that `schedules list` and `show` print with the definition.
 ANSWERED = frozenset({
     "schedule_id", "job_id", "status", "ended_reason", "explanation", "version", "next_run",
     "next_nominal", "last_run", "last_job_id", "run_count", "skipped_count", "running",
@@ -23,7 +23,7 @@ ANSWERED = frozenset({
 
 
 def read_schedules(path: str) -> list[dict[str, Any]]:
-    """The schedules of a file: one, or several under `schedules`. Raises UsageError."""
+    """Returns the schedules of a file: one, or several under `schedules`. Raises UsageError."""
     content = read_document(path)
     if isinstance(content, dict) and content:
         content = _of_table(path, content)
@@ -36,16 +36,18 @@ def read_schedules(path: str) -> list[dict[str, Any]]:
 
 
 def _definition(each: dict[str, Any]) -> dict[str, Any]:
-    """Of what `schedules list --json` has printed, perhaps of another cluster."""
+    """Converts a line of `schedules list --json` to a definition. Other input is returned as is."""
     if "schedule_id" not in each:
         return each
-    said = {name: part for name, part in each.items() if name not in ANSWERED and part is not None}
-    return {"id": each["schedule_id"], **said}
+    fields = {
+        name: part for name, part in each.items() if name not in ANSWERED and part is not None
+    }
+    return {"id": each["schedule_id"], **fields}
 
 
 def _converted(value: Any, name: str = "") -> Any:
-    """What is written as texts, in every spelling that flags take: durations, times and windows.
-    Payloads stay as they are. Raises ValueError."""
+    """Converts durations, times and windows from any format that the flags accept to the API's
+    format. Payloads stay unchanged. Raises ValueError."""
     several = value if isinstance(value, list) else [value]
     if name in ("windows", "blackouts") and all(isinstance(each, str) for each in several):
         from ...clients.schedule_options import ranges
@@ -69,19 +71,20 @@ def _of_table(path: str, content: dict[str, Any]) -> Any:
     if SEVERAL not in content:
         if misspelt := [name for name in nested if name.lower() in ("schedule", SEVERAL)]:
             raise UsageError(
-                f"{path}: `{misspelt[0]}` is no list of schedules: name it `{SEVERAL}`"
+                f"{path}: `{misspelt[0]}` is not a recognised list of schedules: name it "
+                f"`{SEVERAL}`"
             )
         return [content]
     if beside := [name for name in content if name != SEVERAL]:
         raise UsageError(
-            f"{path}: `{beside[0]}` stands beside `{SEVERAL}` and would count for none of them: "
+            f"{path}: `{beside[0]}` is outside `{SEVERAL}` and would be ignored: "
             + (f"name it `{SEVERAL}`" if beside[0] in nested else "write it into each schedule")
         )
     return content[SEVERAL]
 
 
 def _is_tables(value: Any) -> bool:
-    """Whether it is what `[[name]]` or `[name]` makes."""
+    """Returns whether the value is a TOML table or an array of tables."""
     return isinstance(value, dict) or (
         isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
     )

@@ -1,6 +1,5 @@
-"""Flags that describe a schedule, for every verb that takes a definition, and what they say on the
-wire. A file (TOML or JSON) says the same under the names of the API.
-"""
+"""The flags that define a schedule, and their conversion to the fields of the API. A TOML or JSON
+file uses the API's field names directly."""
 
 from __future__ import annotations
 
@@ -15,67 +14,114 @@ from ..options import UsageError, json_value, option
 SCOPE = "schedule"
 OVERLAPS = ("skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all")
 
-# flag, what argparse is told, help
+# Each row is a flag and its argparse options.
 _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
     (
         "--cron",
-        {"help": "five fields, six with seconds first, seven with the year last, or @daily"},
+        {
+            "help": (
+                "a cron expression: five fields, six with seconds first, seven with the year "
+                "last, or @daily"
+            )
+        },
     ),
-    ("--every", {"help": "seconds or 5m between runs"}),
+    ("--every", {"help": "the interval between runs, e.g. 30 or 5m"}),
     ("--anchor", {"help": "RFC 3339 time that --every counts from"}),
     ("--at", {"action": "append", "help": "RFC 3339 time to run once; may be repeated"}),
-    ("--except", {"action": "append", "dest": "except_", "help": "cron line of runs to leave out"}),
+    (
+        "--except",
+        {"action": "append", "dest": "except_", "help": "a cron expression for runs to leave out"},
+    ),
     ("--timezone", {"help": "IANA name, e.g. Europe/Berlin (UTC)"}),
-    ("--dst-gap", {"choices": ("run", "skip", "shift"), "help": "a local time that is left out"}),
-    ("--dst-overlap", {"choices": ("first", "second", "both"), "help": "one that comes twice"}),
+    (
+        "--dst-gap",
+        {
+            "choices": ("run", "skip", "shift"),
+            "help": "what to do when daylight saving time skips the local time",
+        },
+    ),
+    (
+        "--dst-overlap",
+        {
+            "choices": ("first", "second", "both"),
+            "help": "what to do when daylight saving time repeats the local time",
+        },
+    ),
     ("--calendar", {"action": "append", "help": "calendar of holidays; may be repeated"}),
-    ("--on-holiday", {"choices": ("run", "skip", "previous", "next"), "help": "on its days"}),
-    ("--window", {"action": "append", "help": "22:00-06:00, mon,fri@08:00-18:00 or off_peak"}),
-    ("--outside-window", {"choices": ("defer", "skip"), "help": "outside all windows (defer)"}),
-    ("--blackout", {"action": "append", "help": "12:00-13:00 or <RFC 3339>/<RFC 3339>"}),
+    (
+        "--on-holiday",
+        {
+            "choices": ("run", "skip", "previous", "next"),
+            "help": "what to do with a run that falls on a holiday",
+        },
+    ),
+    (
+        "--window",
+        {
+            "action": "append",
+            "help": "allowed hours, e.g. 22:00-06:00, mon,fri@08:00-18:00 or off_peak",
+        },
+    ),
+    (
+        "--outside-window",
+        {"choices": ("defer", "skip"), "help": "what to do with a run outside all windows (defer)"},
+    ),
+    (
+        "--blackout",
+        {"action": "append", "help": "a period without runs: 12:00-13:00 or <RFC 3339>/<RFC 3339>"},
+    ),
     ("--start-at", {"help": "RFC 3339 time before which nothing runs"}),
-    ("--end-at", {"help": "RFC 3339 time from which on nothing runs"}),
-    ("--max-executions", {"type": int, "help": "ends after so many runs"}),
-    ("--jitter", {"help": "seconds or 5m: runs start up to this much later"}),
-    ("--overlap", {"choices": OVERLAPS, "help": "while a run is alive (skip)"}),
-    ("--catchup", {"choices": ("skip", "one", "all"), "help": "runs missed in an outage (one)"}),
-    ("--catchup-window", {"help": "seconds or 5m: older ones are not made up for"}),
-    ("--catchup-max-runs", {"type": int, "help": "at most so many are made up for (100)"}),
+    ("--end-at", {"help": "RFC 3339 time at which the schedule ends"}),
+    ("--max-executions", {"type": int, "help": "end the schedule after this many runs"}),
+    ("--jitter", {"help": "delay each run by up to this time, e.g. 30 or 5m"}),
+    (
+        "--overlap",
+        {"choices": OVERLAPS, "help": "what to do if the previous run has not ended (skip)"},
+    ),
+    (
+        "--catchup",
+        {"choices": ("skip", "one", "all"), "help": "which runs to make up after an outage (one)"},
+    ),
+    ("--catchup-window", {"help": "do not make up runs that are older than this, e.g. 30 or 5m"}),
+    ("--catchup-max-runs", {"type": int, "help": "the maximum number of runs to make up (100)"}),
 )
 _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--payload", {"help": "JSON, or - to read it from stdin"}),
     ("--secret", {"action": "append", "help": secret_option.HELP}),
-    ("--queue", {"help": "queue (default)"}),
+    ("--queue", {"help": "the queue of the jobs (default)"}),
     ("--priority", {"help": "1..10, or critical, high, normal, low"}),
-    ("--max-retries", {"type": int, "help": "attempts after the first"}),
-    ("--timeout", {"help": "seconds or 5m that one attempt may take"}),
-    ("--tag", {"action": "append", "help": "may be repeated"}),
+    (
+        "--max-retries",
+        {"type": int, "help": "the maximum number of retries after the first attempt"},
+    ),
+    ("--timeout", {"help": "the time limit of each attempt, e.g. 30 or 5m"}),
+    ("--tag", {"action": "append", "help": "a tag for the jobs; may be repeated"}),
 )
-# Options of `schedule_fields` whose flags have their name.
+# Options of `schedule_fields` that have the same name as their flag.
 _SAME = (
     *("every", "anchor", "at", "except_", "timezone", "on_holiday", "outside_window", "start_at"),
     *("end_at", "max_executions", "jitter", "overlap", "catchup", "catchup_window"),
     *("catchup_max_runs", "queue", "max_retries", "timeout", "note"),
 )
-OVERRIDES = (*_JOB[:-1], next(row for row in _TIMING if row[0] == "--overlap"))  # of one run
+OVERRIDES = (*_JOB[:-1], next(row for row in _TIMING if row[0] == "--overlap"))  # For `trigger`.
 
 
 def add_timing(parser: argparse.ArgumentParser) -> None:
-    """When it runs."""
+    """Adds the flags that say when a schedule runs."""
     for flag, more in _TIMING:
         option(parser, flag, scope=SCOPE, **more)
 
 
 def add_job(parser: argparse.ArgumentParser) -> None:
-    """What it runs."""
+    """Adds the flags that describe a schedule's job."""
     for flag, more in _JOB:
         option(parser, flag, scope=SCOPE, **more)
 
 
 def add_start(parser: argparse.ArgumentParser) -> None:
-    """How a new one starts."""
-    option(parser, "--paused", scope=SCOPE, action="store_true", help="it waits for `resume`")
-    option(parser, "--note", scope=SCOPE, help="why it is paused")
+    """Adds the flags for the initial state of a new schedule."""
+    option(parser, "--paused", scope=SCOPE, action="store_true", help="create the schedule paused")
+    option(parser, "--note", scope=SCOPE, help="the reason for the pause")
 
 
 def add_file(parser: argparse.ArgumentParser, help: str) -> None:
@@ -83,7 +129,7 @@ def add_file(parser: argparse.ArgumentParser, help: str) -> None:
 
 
 def fields(args: argparse.Namespace) -> dict[str, Any]:
-    """What the flags say, under the names of the API. UsageError for what cannot be read."""
+    """Returns the flags as fields of the API. Raises UsageError for an invalid value."""
     from ...clients.schedule_options import schedule_fields
 
     try:
@@ -115,7 +161,8 @@ def _given(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], An
 
 
 def _payload(secrets: Sequence[str], text: str) -> Any:
-    """Null stays, where None would mean that nothing was said."""
+    """Parses the payload. JSON null is returned as `Raw`, because None would mean no payload was
+    given."""
     from msgspec import Raw
 
     value = secret_option.with_secrets(json_value(text), secrets)

@@ -1,4 +1,4 @@
-"""`quorate schedules next | preview | diff | backfill`: what will run, and what shall have run."""
+"""`quorate schedules next | preview | diff | backfill`: preview future runs, and run past ones."""
 
 from __future__ import annotations
 
@@ -24,22 +24,47 @@ BACKFILL_COLUMNS = (
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    following = ask(verbs, "next", run_next, "the next runs, odd ones with their reason")
+    """Adds the subcommands to the parser."""
+    following = ask(
+        verbs, "next", run_next, "list the next runs, with the reason for any irregular one"
+    )
     following.add_argument("id")
-    preview = ask(verbs, "preview", run_preview, "the runs of a schedule that need not exist")
-    option(preview, "--id", scope="schedule", help="seeds --jitter and H")
+    preview = ask(
+        verbs,
+        "preview",
+        run_preview,
+        "list the runs of a definition, without creating the schedule",
+    )
+    option(
+        preview,
+        "--id",
+        scope="schedule",
+        help="the schedule id, which seeds --jitter and H in cron",
+    )
     flags.add_timing(preview)
     for parser in (following, preview):
         option(
-            parser, "--omitted", scope="preview", action="store_true", help="also what is left out"
+            parser,
+            "--omitted",
+            scope="preview",
+            action="store_true",
+            help="also list the runs that are skipped",
         )
-    diff = ask(verbs, "diff", run_diff, "what `change` would do to the next runs")
+    diff = ask(verbs, "diff", run_diff, "show how `change` would affect the next runs")
     diff.add_argument("id")
     flags.add_timing(diff)
-    option(diff, "--unset", scope="schedule", action="append", help="field to take back")
+    option(
+        diff, "--unset", scope="schedule", action="append", help="a field to reset to its default"
+    )
     for parser in (following, preview, diff):
-        option(parser, "--count", scope="preview", type=int, default=10, help="so many (10)")
+        option(
+            parser,
+            "--count",
+            scope="preview",
+            type=int,
+            default=10,
+            help="the number of runs to show (10)",
+        )
         option(
             parser, "--after", scope="preview", type=moment, help="RFC 3339 time to start at (now)"
         )
@@ -53,14 +78,21 @@ def _add_backfill(verbs: Commands) -> None:
     backfill.add_argument("end", metavar="TO", type=moment, help="RFC 3339, excluded")
     option(
         backfill, "--overlap", scope="backfill", choices=flags.OVERLAPS,
-        help="while a run is alive (buffer_all: one after the other)",
+        help=("what to do if the previous run has not ended (buffer_all: run one after the "
+        "other)"),
     )  # fmt: skip
-    option(backfill, "--per-minute", scope="backfill", type=int, help="starts a minute at most")
-    option(backfill, "--note", scope="backfill", help="why")
-    option(backfill, "--dry-run", scope="backfill", action="store_true", help="only show them")
-    listing = ask(verbs, "backfills", run_backfills, "how far backfills have come")
+    option(
+        backfill,
+        "--per-minute",
+        scope="backfill",
+        type=int,
+        help="the maximum number of starts per minute",
+    )
+    option(backfill, "--note", scope="backfill", help="the reason for the backfill")
+    option(backfill, "--dry-run", scope="backfill", action="store_true", help="only list the runs")
+    listing = ask(verbs, "backfills", run_backfills, "show the progress of a schedule's backfills")
     listing.add_argument("id")
-    stop = ask(verbs, "stop-backfill", run_stop_backfill, "start nothing more of a backfill")
+    stop = ask(verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill")
     stop.add_argument("id")
     stop.add_argument("number", type=int)
 
@@ -70,7 +102,7 @@ def _path(args: Namespace, verb: str) -> str:
 
 
 async def run_next(client: Client, args: Namespace) -> Shown:
-    """quorate schedules next"""
+    """Runs `quorate schedules next`."""
     omitted = "true" if args.omitted else None
     params = {"count": args.count, "after": args.after, "omitted": omitted}
     answer = await client.transport.json("GET", _path(args, "next"), params=params)
@@ -78,7 +110,7 @@ async def run_next(client: Client, args: Namespace) -> Shown:
 
 
 async def run_preview(client: Client, args: Namespace) -> Shown:
-    """quorate schedules preview"""
+    """Runs `quorate schedules preview`."""
     body = flags.fields(args)
     require_one_trigger(body)
     more = {"id": args.id, "count": args.count, "after": args.after, "omitted": args.omitted}
@@ -94,7 +126,7 @@ def _print_forecast(answer: dict[str, Any], args: Namespace) -> None:
     print(answer["explanation"])
     _print_occurrences(answer["next"])
     if not answer["next"]:
-        print("nothing more runs")
+        print("there are no further runs")
     if not answer.get("complete", True) and len(answer["next"]) < args.count:
         print("the search was cut short: ask again with --after")
 
@@ -109,7 +141,7 @@ def _print_occurrences(found: Sequence[Mapping[str, Any]]) -> None:
 
 
 async def run_diff(client: Client, args: Namespace) -> Shown:
-    """quorate schedules diff"""
+    """Runs `quorate schedules diff`."""
     body, params = changes_of(args), {"count": args.count, "after": args.after}
     answer = await client.transport.json("POST", _path(args, "diff"), body, params=params)
     return partial(_print_diff, answer)
@@ -130,17 +162,17 @@ def _print_diff(answer: dict[str, Any], args: Namespace) -> None:
 
 
 async def run_backfill(client: Client, args: Namespace) -> Shown:
-    """quorate schedules backfill"""
+    """Runs `quorate schedules backfill`."""
     body = {
         "from": args.start, "to": args.end, "overlap": args.overlap,
         "per_minute": args.per_minute, "note": args.note, "dry_run": args.dry_run or None,
     }  # fmt: skip
-    said = {name: value for name, value in body.items() if value is not None}
+    given = {name: value for name, value in body.items() if value is not None}
     path = _path(args, "backfill")
-    answer = await client.transport.json("POST", path, said, replayable=args.dry_run)
+    answer = await client.transport.json("POST", path, given, replayable=args.dry_run)
     if not args.dry_run:
-        told = f"backfill {answer['backfill_id']} of schedule {args.id}: {answer['count']} runs"
-        return done(told, answer)
+        summary = f"backfill {answer['backfill_id']} of schedule {args.id}: {answer['count']} runs"
+        return done(summary, answer)
     return partial(_print_range, answer)
 
 
@@ -159,15 +191,15 @@ def _print_range(answer: dict[str, Any], args: Namespace) -> None:
 
 
 async def run_backfills(client: Client, args: Namespace) -> Shown:
-    """quorate schedules backfills"""
+    """Runs `quorate schedules backfills`."""
     return rows(
         (await client.transport.json("GET", _path(args, "backfills")))["items"], BACKFILL_COLUMNS
     )
 
 
 async def run_stop_backfill(client: Client, args: Namespace) -> Shown:
-    """quorate schedules stop-backfill"""
+    """Runs `quorate schedules stop-backfill`."""
     if args.number < 1:
-        raise UsageError("a backfill has a number from 1 on")
+        raise UsageError("the backfill number must be at least 1")
     await client.schedules.stop_backfill(args.id, args.number)
     return done(f"stopped backfill {args.number}", {"backfill_id": args.number})

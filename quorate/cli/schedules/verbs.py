@@ -1,6 +1,5 @@
-"""`quorate schedules ...`: recurring jobs. Here is what works on schedules that exist; how they are
-described is in `define`, what they will do in `forecast`.
-"""
+"""`quorate schedules`: inspect and operate existing schedules. `define` has the subcommands that
+create and change them, and `forecast` has the previews."""
 
 from __future__ import annotations
 
@@ -33,26 +32,49 @@ LEGEND = "recent: . completed  F failed  c cancelled  s skipped  > running"
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     ask(verbs, "list", run_list, "list schedules, with a mark for each of the last runs")
-    show = ask(verbs, "show", run_show, "everything about one schedule")
-    pause = ask(verbs, "pause", run_pause, "no more runs until resumed")
-    resume = ask(verbs, "resume", run_resume, "go on with the next run after now")
-    trigger = leaf(verbs, "trigger", run_trigger, "run it now, once")
-    runs = ask(verbs, "runs", run_runs, "its jobs, newest first")
-    timeline = ask(
-        verbs, "timeline", run_timeline, "what happened to it, and what was left out and why"
+    show = ask(verbs, "show", run_show, "show the details of a schedule")
+    pause = ask(verbs, "pause", run_pause, "pause a schedule until it is resumed")
+    resume = ask(
+        verbs, "resume", run_resume, "resume a schedule, starting with its next future run"
     )
-    delete = ask(verbs, "delete", run_delete, "delete it; jobs it made stay")
+    trigger = leaf(verbs, "trigger", run_trigger, "run a schedule once, now")
+    runs = ask(verbs, "runs", run_runs, "list a schedule's jobs, newest first")
+    timeline = ask(
+        verbs,
+        "timeline",
+        run_timeline,
+        "list a schedule's events, including skipped runs and their reasons",
+    )
+    delete = ask(verbs, "delete", run_delete, "delete a schedule; its existing jobs stay")
     for parser in (show, pause, resume, trigger, runs, timeline, delete):
         parser.add_argument("id")
-    option(pause, "--note", scope="schedule", help="why, shown with the schedule")
+    option(pause, "--note", scope="schedule", help="the reason, which is shown with the schedule")
     for flag, more in flags.OVERRIDES:
         option(trigger, flag, scope="trigger", **more)
-    option(runs, "--nominal", scope="runs", type=moment, help="RFC 3339: of this occurrence only")
+    option(
+        runs,
+        "--nominal",
+        scope="runs",
+        type=moment,
+        help="only the run that was scheduled for this RFC 3339 time",
+    )
     for parser in (runs, timeline):
-        option(parser, "--limit", scope="list", type=int, default=50, help="at most so many")
-    pruning = leaf(verbs, "prune", run_prune, "delete those that have left an application's code")
+        option(
+            parser,
+            "--limit",
+            scope="list",
+            type=int,
+            default=50,
+            help="the maximum number of rows (50)",
+        )
+    pruning = leaf(
+        verbs,
+        "prune",
+        run_prune,
+        "delete the schedules that an application's code no longer declares",
+    )
     pruning.add_argument("app", help="module:name of the Scheduler that declared them")
     define.add(verbs)
     forecast.add(verbs)
@@ -60,7 +82,7 @@ def add(verbs: Commands) -> None:
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate schedules list"""
+    """Runs `quorate schedules list`."""
     items = await all_of(client, "/v1/schedules", limit=PAGE)
     if not wants_json(args):
         items = [{**item, "when": when(item), "recent": strip(item)} for item in items]
@@ -68,7 +90,7 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 
 def when(item: Mapping[str, Any]) -> str:
-    """The trigger in a cell."""
+    """Formats a schedule's trigger for a table cell."""
     zone = item.get("timezone") or "UTC"
     if item.get("schedule") is not None:
         return str(item["schedule"]) + ("" if zone == "UTC" else f" {zone}")
@@ -81,25 +103,29 @@ def when(item: Mapping[str, Any]) -> str:
 
 
 def strip(item: Mapping[str, Any]) -> str | None:
-    """A mark for each of the last runs, the newest at the right."""
+    """Returns one character for each recent run, with the newest on the right."""
     marks = [MARKS.get(each["outcome"], "?") for each in item.get("recent") or ()]
     return "".join(marks) + ">" * min(item.get("running") or 0, 3) or None
 
 
 def run_prune(args: Namespace) -> int:
-    """quorate schedules prune"""
+    """Runs `quorate schedules prune`."""
     from ...application import declared
     from ..processes.worker import load_app
 
     app = load_app(args.app)
     ids = with_client(args, lambda client: declared.prune(app, client))
-    text = f"deleted {', '.join(ids)}" if ids else f"all schedules of {app.name} are in its code"
+    text = (
+        f"deleted {', '.join(ids)}"
+        if ids
+        else f"nothing was deleted: all schedules of {app.name} are in its code"
+    )
     print_done(args, text, {"deleted": ids})
     return 0
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
-    """quorate schedules show"""
+    """Runs `quorate schedules show`."""
     found = await client.transport.json("GET", _path(args))
     if wants_json(args):
         return item(found)
@@ -116,19 +142,19 @@ async def run_show(client: Client, args: Namespace) -> Shown:
 
 
 def _path(args: Namespace, *verbs: str) -> str:
-    """Of the schedule that the command line names."""
+    """Returns the API path of the schedule that the command line names."""
     return path_of("schedules", args.id, *verbs)
 
 
 async def run_pause(client: Client, args: Namespace) -> Shown:
-    """quorate schedules pause"""
+    """Runs `quorate schedules pause`."""
     body = {"note": args.note} if args.note else {}
     view = await client.transport.json("POST", _path(args, "pause"), body)
     return done(f"paused schedule {args.id}", view)
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
-    """quorate schedules resume"""
+    """Runs `quorate schedules resume`."""
     view = await client.transport.json("POST", _path(args, "resume"), {})
     left_out = view.get("left_out") or 0
     text = f"resumed schedule {args.id}, next run {view.get('next_run') or 'none'}"
@@ -141,38 +167,38 @@ async def run_resume(client: Client, args: Namespace) -> Shown:
 
 
 def run_trigger(args: Namespace) -> int:
-    """quorate schedules trigger"""
+    """Runs `quorate schedules trigger`."""
     body = flags.fields(args)
     path = _path(args, "trigger")
     view = with_client(
         args, lambda client: client.transport.json("POST", path, body, replayable=False)
     )
-    told = {
+    result = {
         "started": f"submitted job {view['job_id']}",
         "buffered": f"schedule {args.id}: the run waits until another one has ended",
-        "skipped": f"schedule {args.id}: the run is left out, as another one is alive",
+        "skipped": f"schedule {args.id}: the run is skipped, because another run has not ended",
     }
-    print_done(args, told.get(view.get("outcome"), told["started"]), view)
+    print_done(args, result.get(view.get("outcome"), result["started"]), view)
     return 0
 
 
 async def run_runs(client: Client, args: Namespace) -> Shown:
-    """quorate schedules runs"""
+    """Runs `quorate schedules runs`."""
     params = {"nominal": args.nominal, "limit": args.limit}
     answer = await client.transport.json("GET", _path(args, "runs"), params=params)
     return rows(answer["items"], RUN_COLUMNS)
 
 
 async def run_timeline(client: Client, args: Namespace) -> Shown:
-    """quorate schedules timeline"""
+    """Runs `quorate schedules timeline`."""
     params = {"limit": args.limit}
     answer = await client.transport.json("GET", _path(args, "timeline"), params=params)
     return rows(answer["events"], EVENT_COLUMNS)
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
-    """quorate schedules delete"""
+    """Runs `quorate schedules delete`."""
     response = await client.transport.request("DELETE", _path(args))
     undo = response.headers.get("X-Quorate-Undo")
-    told = {"schedule_id": args.id, "deleted": True, "undo": undo}
-    return done(f"deleted schedule {args.id}{way_back(undo)}", told)
+    result = {"schedule_id": args.id, "deleted": True, "undo": undo}
+    return done(f"deleted schedule {args.id}{way_back(undo)}", result)

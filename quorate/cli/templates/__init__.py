@@ -1,1 +1,1 @@
-"""Commands about templates."""
+"""The subcommands of `quorate templates`: storing, versioning and running templates."""

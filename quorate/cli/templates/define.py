@@ -1,4 +1,4 @@
-"""`quorate templates plan | apply | import | export`: templates as files, for Git."""
+"""`quorate templates plan | apply | import | export`: sync templates with files, such as in Git."""
 
 from __future__ import annotations
 
@@ -20,46 +20,61 @@ DIFFERS = 3
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    plan = leaf(verbs, "plan", run_plan, "what `apply` would change; nothing is stored")
-    apply = leaf(verbs, "apply", run_apply, "store what files say, and use it from now on")
-    load = leaf(verbs, "import", run_apply, "the same of what `export` has written")
+    """Adds the subcommands to the parser."""
+    plan = leaf(verbs, "plan", run_plan, "show what `apply` would change, without storing anything")
+    apply = leaf(
+        verbs, "apply", run_apply, "store the templates in the files, and make them active"
+    )
+    load = leaf(verbs, "import", run_apply, "like `apply`, for files that `export` has written")
     for parser in (plan, apply, load):
         parser.add_argument(
             "files", nargs="+", metavar="FILE", help="JSON, TOML, YAML, or a folder of such files"
         )
         parser.add_argument(
-            "--prune", action="store_true", help="delete what no file holds, nor any application"
+            "--prune",
+            action="store_true",
+            help="delete templates that no file and no application defines",
         )
         parser.add_argument(
             "--draft",
             action="store_true",
-            help="the active versions stay, until a `rollback` to it",
+            help=("store new versions without activating them; activate one later with `rollback`"),
         )
     plan.add_argument(
         "--exit-code", action="store_true", help=f"exit with {DIFFERS} if something would change"
     )
     for parser in (apply, load):
-        option(parser, "--reason", scope=SCOPE, default="", help="why, for the history")
+        option(
+            parser,
+            "--reason",
+            scope=SCOPE,
+            default="",
+            help="the reason, which is recorded in the history",
+        )
         parser.add_argument(
             "--if-version", type=int, help="only if this version is the active one (one template)"
         )
         parser.add_argument(
-            "--planned", metavar="FILE", help="only what `plan --json > FILE` has shown"
+            "--planned",
+            metavar="FILE",
+            help="apply only the changes that `plan --json > FILE` recorded",
         )
-    export = leaf(verbs, "export", run_export, "write templates into a folder, a file each")
-    export.add_argument("names", nargs="*", metavar="NAME", help="without one: all")
+    export = leaf(verbs, "export", run_export, "write templates into a folder, one file each")
+    export.add_argument("names", nargs="*", metavar="NAME", help="the templates to export (all)")
     export.add_argument("folder", metavar="DIR")
 
 
 def _filed(args: argparse.Namespace) -> list[files.Filed]:
     if args.prune and (single := [each for each in args.files if not Path(each).is_dir()]):
-        raise UsageError(f"--prune is for folders: beside {single[0]} it would delete all others")
+        raise UsageError(
+            f"--prune is for folders: with the single file {single[0]} it would delete all "
+            "other templates"
+        )
     return files.read_all(args.files)
 
 
 def run_plan(args: argparse.Namespace) -> int:
-    """quorate templates plan"""
+    """Runs `quorate templates plan`."""
     filed = _filed(args)
     steps = with_client(
         args,
@@ -72,7 +87,7 @@ def run_plan(args: argparse.Namespace) -> int:
 
 
 def run_apply(args: argparse.Namespace) -> int:
-    """quorate templates apply"""
+    """Runs `quorate templates apply`."""
     filed = _filed(args)
     if args.if_version is not None and (len(filed) > 1 or args.prune or args.planned):
         raise UsageError("--if-version is for one template: for several, use --planned")
@@ -81,14 +96,14 @@ def run_apply(args: argparse.Namespace) -> int:
     async def work(client: Client) -> int:
         steps = await planning.plan(client, filed, prunes=args.prune, is_draft=args.draft)
         seen = planning.seen_versions(args.planned, steps) if args.planned else {}
-        code = _complain_of(steps)
+        code = _report_refused(steps)
         if args.if_version is not None:
             seen = dict.fromkeys(contents, args.if_version)
 
         async def store(name: str) -> None:
             step = by_name[name]
             if step.does == "same" and args.if_version is None:
-                _print(args, step, "is as it was")
+                _print(args, step, "is unchanged")
                 return
             await _store(client, args, step, contents[name], seen.get(name) or None)
 
@@ -101,15 +116,18 @@ def run_apply(args: argparse.Namespace) -> int:
         code = await do_each("template", stored, store) or code
         gone = [name for name, step in by_name.items() if step.does == "deleted"]
         if gone and code:
-            complain(f"nothing was deleted, as not all was stored: {', '.join(gone)}")
+            complain(
+                "nothing was deleted, because some templates could not be stored; kept: "
+                f"{', '.join(gone)}"
+            )
             return code
         return await do_each("template", gone, delete) or code
 
     return with_client(args, work)
 
 
-def _complain_of(steps: list[Step]) -> int:
-    """The exit code: 1 if a file says something that cannot be stored; the others are."""
+def _report_refused(steps: list[Step]) -> int:
+    """Reports the templates that cannot be stored, and returns 1 if there are any."""
     refused = [step for step in steps if step.does == "refused"]
     for step in refused:
         complain(f"template {step.name}: {step.error}")
@@ -126,31 +144,31 @@ async def _store(
         if_version=if_version,
     )  # fmt: skip
     if args.draft:
-        told = f"has version {view.version} as a draft; version {view.active_version} is active"
+        outcome = f"has version {view.version} as a draft; version {view.active_version} is active"
     elif step.does == "same":
-        told = "is as it was"
+        outcome = "is unchanged"
     else:
-        told = f"is at version {view.active_version}"
-        told += f", after {step.active_version}" if step.active_version else ", and new"
-    _print(args, step, told, view.version, view.active_version)
+        outcome = f"is at version {view.active_version}"
+        outcome += f" (was version {step.active_version})" if step.active_version else " (new)"
+    _print(args, step, outcome, view.version, view.active_version)
 
 
 def _print(
-    args: argparse.Namespace, step: Step, told: str, version: int = 0, active: int = 0
+    args: argparse.Namespace, step: Step, outcome: str, version: int = 0, active: int = 0
 ) -> None:
     data: dict[str, str | int] = {"name": step.name, "does": step.does}
     if version:
         data |= {"version": version, "active_version": active}
-    print_done(args, f"template {step.name} {told}", data)
+    print_done(args, f"template {step.name} {outcome}", data)
 
 
 def run_export(args: argparse.Namespace) -> int:
-    """quorate templates export"""
+    """Runs `quorate templates export`."""
     folder = Path(args.folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         there = files.read_all([args.folder]) if any(folder.iterdir()) else []
-    except UsageError:  # it holds something else
+    except UsageError:  # The folder holds no valid set of templates.
         there = []
     return with_client(args, lambda client: _export(client, args, folder, there))
 
@@ -169,7 +187,10 @@ async def _export(
     async def write(name: str) -> None:
         view = await client.templates.get(name)
         if client.transport.hides_payloads:
-            raise UsageError("this key may not see payloads, which the files would lack")
+            raise UsageError(
+                "this key may not see payloads, so the files would be incomplete: use a key "
+                "that may"
+            )
         content = files.content_in(to_builtins(view))
         try:
             does = files.write(folder, name, content, there)

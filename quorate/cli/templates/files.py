@@ -1,6 +1,7 @@
-"""Templates as files for Git: one each, named after it, in which nothing changes by itself.
+"""Reads and writes template files. Each template gets one file with stable content, suitable for
+Git.
 
-What `templates show --json` and `list --json` print is read, too.
+The output of `templates show --json` and `list --json` can be read too.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ UNUSUAL = re.compile(r"[^A-Za-z0-9_-]+")
 
 
 class Filed(NamedTuple):
-    """A template that a file holds; `why`: it holds none that could be stored. If there is
-    `content` beside that, a node can say more clearly what is wrong with it."""
+    """A template read from a file. `why` is set if the template is invalid. If `content` is set as
+    well, a node can give a better error message for it."""
 
     name: str
     file: Path
@@ -36,15 +37,15 @@ class Filed(NamedTuple):
 
 
 def read_all(paths: Sequence[str]) -> list[Filed]:
-    """What is in files and folders, in order of their names. UsageError if there is nothing, or a
-    template stands in two files."""
+    """Reads the templates in files and folders, each folder in name order. Raises UsageError if
+    there are none, or if two files define the same template."""
     found = [each for path in paths for file in _files(Path(path)) for each in _read(file)]
     if not found:
         raise UsageError(f"no file of {', '.join(paths)} holds a template")
     seen: dict[str, Path] = {}
     for each in found:
         if each.name in seen and not each.why:
-            raise UsageError(f"{seen[each.name]} and {each.file} hold template {each.name}")
+            raise UsageError(f"{seen[each.name]} and {each.file} both define template {each.name}")
         seen[each.name] = each.file
     return found
 
@@ -61,11 +62,11 @@ def _files(path: Path) -> Iterator[Path]:
 
 def _read(file: Path) -> Iterator[Filed]:
     try:
-        said = read_document(str(file), has_yaml=True)
+        document = read_document(str(file), has_yaml=True)
     except UsageError as error:
         yield Filed(file.stem, file, why=str(error))
         return
-    for each in said if isinstance(said, list) else [said]:
+    for each in document if isinstance(document, list) else [document]:
         name = str(each.get("name") or file.stem) if isinstance(each, dict) else file.stem
         try:
             content = content_in(each)
@@ -76,15 +77,19 @@ def _read(file: Path) -> Iterator[Filed]:
             yield Filed(name, file, why=f"{file}: {error}")
 
 
-def content_in(said: Any) -> bytes:
-    """What would be stored of it. Raises ValueError or MsgspecError."""
-    if not isinstance(said, dict):
-        raise ValueError("no template: write an object with `job`, `schedule` or `workflow`")
-    said = {name: value for name, value in said.items() if name != "name"}
-    if "definition" in said and said.get("kind") in KINDS:  # as `templates show --json` tells it
-        told = {name: said[name] for name in ("description", "parameters") if said.get(name)}
-        said = {**told, said["kind"]: said["definition"]}
-    request = msgspec.json.decode(msgspec.json.encode(said), type=TemplateContent)
+def content_in(document: Any) -> bytes:
+    """Returns the content to store for a parsed file. Raises ValueError or MsgspecError."""
+    if not isinstance(document, dict):
+        raise ValueError("not a template: write an object with `job`, `schedule` or `workflow`")
+    document = {name: value for name, value in document.items() if name != "name"}
+    if (
+        "definition" in document and document.get("kind") in KINDS
+    ):  # The format of `templates show --json`.
+        extras = {
+            name: document[name] for name in ("description", "parameters") if document.get(name)
+        }
+        document = {**extras, document["kind"]: document["definition"]}
+    request = msgspec.json.decode(msgspec.json.encode(document), type=TemplateContent)
     if (broken := request.RULES.broken(request)) is not None:
         raise ValueError(": ".join(filter(None, broken)))
     return content_of(request)
@@ -94,8 +99,8 @@ def content_in(said: Any) -> bytes:
 
 
 def file_of(name: str) -> str:
-    """The same for ever. Names that some file system could not tell apart, or not have, are told
-    apart by a digest."""
+    """Returns the stable file name of a template. A name that is unsafe or ambiguous on some file
+    systems gets a digest as a suffix."""
     if PLAIN_NAME.fullmatch(name):
         return f"{name}.json"
     digest = hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
@@ -103,14 +108,15 @@ def file_of(name: str) -> str:
 
 
 def text_of(name: str, content: bytes) -> str:
-    """The template as a file has it: each value in a line of its own, so that Git shows it."""
-    said = {"name": name, **whole(msgspec.json.decode(content))}
-    return json.dumps(said, indent=2, ensure_ascii=False) + "\n"
+    """Formats a template as JSON with one value per line, for readable diffs."""
+    document = {"name": name, **whole(msgspec.json.decode(content))}
+    return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
 
 
 def write(folder: Path, name: str, content: bytes, there: Sequence[Filed]) -> str:
-    """Into the file that has it already, else into a new one; what has become of it. `there`: what
-    the folder holds. ValueError if the file could not be written again as it is."""
+    """Writes a template to its existing file or a new one, and returns "new", "changed" or "same".
+    `there` lists the templates in the folder. Raises ValueError if that would overwrite other
+    content or change the file's format."""
     before = next((each for each in there if each.name == name and not each.why), None)
     if before is None:
         file = folder / file_of(name)
@@ -122,6 +128,9 @@ def write(folder: Path, name: str, content: bytes, there: Sequence[Filed]) -> st
         file = before.file
         is_alone = sum(each.file == file for each in there) == 1
         if file.suffix.lower() != ".json" or not is_alone:
-            raise ValueError(f"{file} says something else: take it out there, to have a file of it")
+            raise ValueError(
+                f"{file} has a different definition and cannot be rewritten: remove the "
+                "template from it to export the template to its own file"
+            )
     file.write_text(text_of(name, content), encoding="utf-8", newline="\n")
     return "new" if before is None else "changed"

@@ -1,4 +1,4 @@
-"""What applying files would do, template by template."""
+"""Computes and prints the changes that `templates apply` would make."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ MARKS = {"new": "+", "changed": "~", "same": "=", "deleted": "-", "refused": "!"
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """One template. `active_version` is what --if-version takes; `version`: one that has this
-    content already, 0 for none."""
+    """The planned change to one template. `active_version` is the value for --if-version. `version`
+    is an existing version with the same content, or 0."""
 
     name: str
     does: str
@@ -39,11 +39,13 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _why(client: Client, each: Filed) -> str:
-    """What is wrong with a file, in the words of a node, which knows what could be meant."""
+    """Returns the error for an invalid file, preferably from a node, which can suggest a fix."""
     if each.content:
-        said = msgspec.json.decode(each.content)
+        document = msgspec.json.decode(each.content)
         try:
-            await client.templates.plan(each.name, {k: v for k, v in said.items() if k != "name"})
+            await client.templates.plan(
+                each.name, {k: v for k, v in document.items() if k != "name"}
+            )
         except ValidationError as error:
             return f"{each.file}: {error}"
     return each.why
@@ -52,35 +54,35 @@ async def _why(client: Client, each: Filed) -> str:
 async def plan(
     client: Client, filed: Sequence[Filed], *, prunes: bool = False, is_draft: bool = False
 ) -> list[Step]:
-    """In order of the files; asks once for all that are as they were."""
-    import asyncio  # not for `--help`
+    """Returns the plan, in file order. One request identifies all unchanged templates."""
+    import asyncio  # Too slow to import for `--help`.
 
     sound = {each.name: each for each in filed if not each.why}
     compared = await client.templates.compare({n: each.digest for n, each in sound.items()})
-    turns = asyncio.Semaphore(AT_ONCE)
+    semaphore = asyncio.Semaphore(AT_ONCE)
 
-    async def look(each: Filed) -> Step:
-        told: dict[str, Any] = {"name": each.name, "file": str(each.file), "digest": each.digest}
+    async def plan_one(each: Filed) -> Step:
+        details: dict[str, Any] = {"name": each.name, "file": str(each.file), "digest": each.digest}
         if each.why:
-            return Step(does="refused", error=await _why(client, each), **told)
+            return Step(does="refused", error=await _why(client, each), **details)
         if each.name not in compared.differ:
-            return Step(does="same", **told)
+            return Step(does="same", **details)
         try:
-            async with turns:
+            async with semaphore:
                 diff = await client.templates.plan(each.name, msgspec.json.decode(each.content))
         except Unavailable:
             raise
         except QuorateError as error:
-            return Step(does="refused", error=f"{each.file}: {error}", **told)
+            return Step(does="refused", error=f"{each.file}: {error}", **details)
         does = "changed" if diff.before else "new"
         if diff.before == diff.after != 0 or (is_draft and diff.after):
             does = "same"
         return Step(
             does=does, active_version=diff.active_version, version=diff.after,
-            changes=diff.changes if diff.before else [], **told,
+            changes=diff.changes if diff.before else [], **details,
         )  # fmt: skip
 
-    steps = list(await asyncio.gather(*map(look, filed)))
+    steps = list(await asyncio.gather(*map(plan_one, filed)))
     if prunes:
         named = {each.name for each in filed}
         gone = [name for name in compared.others if name not in named]
@@ -90,28 +92,32 @@ async def plan(
 
 
 def _require_familiar(steps: Sequence[Step], gone: Sequence[str]) -> None:
-    """A folder that has nothing of what is stored may be another one. Raises UsageError."""
+    """Raises UsageError if --prune would delete templates although the folder has none of the
+    stored ones, which suggests the wrong folder."""
     if gone and not any(step.does in ("changed", "same", "refused") for step in steps):
-        told = f"none of the {len(gone)} stored templates is in it, so this may be another folder"
-        raise UsageError(f"--prune: {told}: nothing was changed")
+        details = (
+            f"none of the {len(gone)} stored templates is in this folder, so it may be the "
+            "wrong one"
+        )
+        raise UsageError(f"--prune: {details}: nothing was changed")
 
 
 def show(args: argparse.Namespace, steps: Sequence[Step]) -> None:
-    """For people what changes, and from what to what; for programs a line for each."""
+    """Prints the plan as a diff with a summary, or as one JSON line per template."""
     if wants_json(args):
         for step in steps:
             print_json(step)
         return
     for step in steps:
         if step.does != "same":
-            print(f"{MARKS[step.does]} {step.name}: {_told(step)}")
+            print(f"{MARKS[step.does]} {step.name}: {_describe(step)}")
         for line in changed_lines(step.changes):
             print(f"    {line}")
     counts = Counter(step.does for step in steps)
     print(", ".join(f"{counts[does]} {does}" for does in MARKS if counts[does] or does == "same"))
 
 
-def _told(step: Step) -> str:
+def _describe(step: Step) -> str:
     if step.does == "refused":
         return step.error
     if step.does == "changed":
@@ -121,7 +127,7 @@ def _told(step: Step) -> str:
 
 
 def changed_lines(changes: Sequence[FieldChange]) -> Iterator[str]:
-    """`~ /job/priority: 5 -> 3`, and what is new or gone."""
+    """Yields a diff line for each changed, added or removed field: `~ /job/priority: 5 -> 3`."""
     for each in changes:
         if each.before is None or each.after is None:
             mark, value = ("+", each.after) if each.before is None else ("-", each.before)
@@ -136,13 +142,13 @@ def _short(value: Any) -> str:
 
 
 def seen_versions(path: str, steps: Sequence[Step]) -> Mapping[str, int]:
-    """By name the active version that `plan --json` has shown, for all that would change. Raises
-    UsageError where something else would be applied than was shown."""
+    """Checks the steps against a saved plan, and returns the active version of each template.
+    Raises UsageError if the changes differ from that plan."""
     try:
         shown = msgspec.json.Decoder(Step).decode_lines(Path(path).read_bytes())
     except (OSError, msgspec.MsgspecError) as error:
         raise UsageError(
-            f"--planned {path}: write what `plan --json` has printed: {error}"
+            f"--planned {path}: expected the output of `plan --json`: {error}"
         ) from None
     seen = {step.name: step for step in shown}
     for step in steps:
@@ -152,7 +158,7 @@ def seen_versions(path: str, steps: Sequence[Step]) -> Mapping[str, int]:
         if before is None or (before.digest, before.does == "deleted") != (
             step.digest, step.does == "deleted",
         ):  # fmt: skip
-            raise UsageError(f"template {step.name} is not what {path} has shown: plan again")
+            raise UsageError(f"template {step.name} differs from the plan in {path}: plan again")
         if before.active_version != step.active_version:
             raise UsageError(
                 f"template {step.name} was at version {before.active_version} in {path}, and is at "

@@ -1,4 +1,4 @@
-"""`quorate templates run | curl`: what is made of a template, and how others make it."""
+"""`quorate templates run | curl`: instantiate a template, or print a curl command that does."""
 
 from __future__ import annotations
 
@@ -20,22 +20,35 @@ SCOPE = "templates"
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    run = leaf(verbs, "run", run_run, "make a job, a schedule or a workflow of it")
+    """Adds the subcommands to the parser."""
+    run = leaf(verbs, "run", run_run, "create a job, schedule or workflow from a template")
     run.add_argument("name")
-    run.add_argument("values", nargs="*", metavar="NAME=VALUE", help="as day=2026-12-24 pages=3")
+    run.add_argument(
+        "values",
+        nargs="*",
+        metavar="NAME=VALUE",
+        help="the parameters, e.g. day=2026-12-24 pages=3",
+    )
     option(run, "--version", scope=SCOPE, help="number or tag (the active one)", dest="of_version")
-    run.add_argument("--key", help="a second one with it is not made; the id of a schedule")
-    run.add_argument("--delay", type=seconds, help="seconds or 5m: run that much later")
-    run.add_argument("--wait", action="store_true", help="wait for the end; exit 1 if it is bad")
-    run.add_argument("--dry-run", action="store_true", help="show what would be sent, checked")
-    curl = ask(verbs, "curl", run_curl, "a line for the shell that makes one, with examples")
+    run.add_argument("--key", help="unique key, which prevents a duplicate; for a schedule, its id")
+    run.add_argument("--delay", type=seconds, help="start after this delay, e.g. 30 or 5m")
+    run.add_argument(
+        "--wait", action="store_true", help="wait until it ends; exit 1 unless it completed"
+    )
+    run.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="validate and print the request, without submitting it",
+    )
+    curl = ask(
+        verbs, "curl", run_curl, "print a curl command that runs the template with example values"
+    )
     curl.add_argument("name")
     option(curl, "--version", scope=SCOPE, help="number or tag (the active one)", dest="of_version")
 
 
 def run_run(args: argparse.Namespace) -> int:
-    """quorate templates run"""
+    """Runs `quorate templates run`."""
     given = dict(_pair(text) for text in args.values)
     if len(given) < len(args.values):
         raise UsageError("a parameter is given twice")
@@ -45,7 +58,7 @@ def run_run(args: argparse.Namespace) -> int:
 def _pair(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not (name and equals):
-        raise UsageError(f"write NAME=VALUE, as day=2026-12-24, not {text!r:.100}")
+        raise UsageError(f"write NAME=VALUE, such as day=2026-12-24, not {text!r:.100}")
     return name, value
 
 
@@ -63,8 +76,8 @@ async def _run(client: Client, args: argparse.Namespace, given: dict[str, str]) 
         args.name, values, version=version, key=args.key, delay=args.delay
     )
     if isinstance(made, ScheduleView):
-        told = f"created schedule {made.schedule_id}: {made.explanation}"
-        print_done(args, told, {"schedule_id": made.schedule_id})
+        summary = f"created schedule {made.schedule_id}: {made.explanation}"
+        print_done(args, summary, {"schedule_id": made.schedule_id})
         return 0
     what, field = ("job", "job_id") if isinstance(made, Handle) else ("workflow", "id")
     if not args.wait:
@@ -72,15 +85,15 @@ async def _run(client: Client, args: argparse.Namespace, given: dict[str, str]) 
         return 0
     status, output, why = await _end_of(made)
     output = await whole_output(client, output)
-    told = f"{what} {made.id} {status}{f': {why}' if why else ''}"
-    print_done(args, told, {field: made.id, "status": status, "output": output, "reason": why})
+    summary = f"{what} {made.id} {status}{f': {why}' if why else ''}"
+    print_done(args, summary, {field: made.id, "status": status, "output": output, "reason": why})
     if output is not None and not wants_json(args):
         print_json(output)
     return int(status != "completed")
 
 
 async def _end_of(made: Handle[Any] | Run) -> tuple[str, Any, str | None]:
-    """What it has returned, or why it has not."""
+    """Waits for the job or workflow, and returns its status, output and failure reason."""
     from ...clients.handle import Handle
 
     if isinstance(made, Handle):
@@ -99,8 +112,8 @@ async def _version(client: Client, args: argparse.Namespace) -> TemplateView:
 
 
 def value_of(view: TemplateView, name: str, text: str) -> Any:
-    """A text as the parameter's type has it. One that cannot be read stays a text, which the
-    cluster refuses in its own words."""
+    """Converts an argument to its parameter's type. An invalid value stays a string, so that the
+    cluster rejects it with its own message."""
     import msgspec
 
     kind = view.parameters.get(name, {}).get("type", "string")
@@ -117,7 +130,7 @@ def value_of(view: TemplateView, name: str, text: str) -> Any:
 
 
 async def run_curl(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate templates curl"""
+    """Runs `quorate templates curl`."""
     view = await _version(client, args)
     credentials = client.transport.credentials
     key = "$QUORATE_KEY" if credentials.key() is not None else ""
@@ -128,7 +141,8 @@ async def run_curl(client: Client, args: argparse.Namespace) -> Shown:
 
 
 def curl_line(node: str, view: TemplateView, *, key: str = "", version: str | None = None) -> str:
-    """For any POSIX shell. The key is never in it, but in `key` what the shell finds it by."""
+    """Returns a curl command for any POSIX shell. `key` is a shell expression that yields the API
+    key, so the key itself is never printed."""
     import msgspec
 
     from ...clients.connection.paths import path_of

@@ -1,4 +1,4 @@
-"""`quorate templates ...`: what is stored, which version is used, and since when."""
+"""`quorate templates`: inspect, roll back, tag, share and delete stored templates."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ NEVER_CODE = (
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
+    """Adds the subcommands to the parser."""
     ask(verbs, "list", run_list, "list the templates")
-    show = ask(verbs, "show", run_show, "everything about one version, the active one by default")
+    show = ask(verbs, "show", run_show, "show one version of a template, by default the active one")
     show.add_argument("name")
-    option(show, "--version", scope=SCOPE, help="its number or a tag", dest="of_version")
-    history = ask(verbs, "history", run_history, "which version was used since when, and why")
+    option(show, "--version", scope=SCOPE, help="a version number or tag", dest="of_version")
+    history = ask(verbs, "history", run_history, "show when each version was activated, and why")
     history.add_argument("name")
-    diff = ask(verbs, "diff", run_diff, "what is different between two versions")
+    diff = ask(verbs, "diff", run_diff, "compare two versions")
     diff.add_argument("name")
     diff.add_argument("before", nargs="?", help="number or tag (the one before the active one)")
     diff.add_argument("after", nargs="?", help="number or tag (the active one)")
@@ -43,31 +43,44 @@ def add(verbs: Commands) -> None:
     rollback.add_argument("name")
     before = "number or tag (the one used before)"
     rollback.add_argument("to", nargs="?", metavar="VERSION", help=before)
-    option(rollback, "--reason", scope=SCOPE, default="", help="why, for the history")
+    option(
+        rollback,
+        "--reason",
+        scope=SCOPE,
+        default="",
+        help="the reason, which is recorded in the history",
+    )
     rollback.add_argument("--if-version", type=int, help="only if this version is the active one")
     rollback.add_argument(
-        "--pending", action="store_true", help="also for waiting jobs and for schedules"
+        "--pending", action="store_true", help="also roll back waiting jobs and schedules"
     )
     rollback.add_argument(
-        "--replay-failed", action="store_true", help="run again what has failed meanwhile"
+        "--replay-failed", action="store_true", help="rerun the jobs that failed in the meantime"
     )
-    tag = ask(verbs, "tag", run_tag, "let a tag stand for a version, which is kept")
-    untag = ask(verbs, "untag", run_untag, "take a tag away")
+    tag = ask(verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded")
+    untag = ask(verbs, "untag", run_untag, "remove a tag")
     for parser in (tag, untag):
         parser.add_argument("name")
         parser.add_argument("tag")
     tag.add_argument("of", nargs="?", metavar="VERSION", help="number or tag (the active one)")
     running.add(verbs)
-    share = ask(verbs, "share", run_share, "say which tenants may use it, and no others")
+    share = ask(verbs, "share", run_share, "set which tenants may use a template")
     share.add_argument("name")
-    share.add_argument("tenants", nargs="*", metavar="TENANT", help="'*': all; none: nobody else")
-    delete = ask(verbs, "delete", run_delete, "delete it; what was made of it stays")
+    share.add_argument(
+        "tenants",
+        nargs="*",
+        metavar="TENANT",
+        help="'*' for all tenants; give no tenant to stop sharing",
+    )
+    delete = ask(
+        verbs, "delete", run_delete, "delete a template; jobs and schedules created from it stay"
+    )
     delete.add_argument("name")
     delete.add_argument("--if-version", type=int, help="only if this version is the active one")
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
-    """quorate templates list"""
+    """Runs `quorate templates list`."""
     found = await client.templates.list()
     if wants_json(args):
         return rows(found, COLUMNS)
@@ -75,18 +88,18 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
-    """quorate templates show"""
+    """Runs `quorate templates show`."""
     name, version = args.name, args.of_version
     found = await (
         client.templates.version(name, version) if version else client.templates.get(name)
     )
     if client.transport.hides_payloads:
-        complain("this key may not see payloads: they are null here, and something else there")
+        complain("this key may not see payloads, so they are shown as null")
     return item(found)
 
 
 async def run_history(client: Client, args: Namespace) -> Shown:
-    """quorate templates history"""
+    """Runs `quorate templates history`."""
     found = await client.templates.history(args.name)
     if wants_json(args):
         return item(found)
@@ -110,15 +123,15 @@ def _tags(versions: dict[int, Any], used: Any) -> list[str]:
 
 
 async def run_diff(client: Client, args: Namespace) -> Shown:
-    """quorate templates diff"""
+    """Runs `quorate templates diff`."""
     found = await client.templates.diff(args.name, args.before, args.after)
 
     def show(args: Namespace) -> None:
         if wants_json(args):
             print_item(args, plain(found))
             return
-        told = "nothing differs" if not found.changes else "differs"
-        print(f"template {found.name}, version {found.before} to {found.after}: {told}")
+        text = "nothing differs" if not found.changes else "differs"
+        print(f"template {found.name}, version {found.before} to {found.after}: {text}")
         for line in changed_lines(found.changes):
             print(f"    {line}")
 
@@ -126,56 +139,57 @@ async def run_diff(client: Client, args: Namespace) -> Shown:
 
 
 async def run_rollback(client: Client, args: Namespace) -> Shown:
-    """quorate templates rollback"""
+    """Runs `quorate templates rollback`."""
     view = await client.templates.rollback(
         args.name, args.to, reason=args.reason, if_version=args.if_version,
         pending=args.pending, replay_failed=args.replay_failed,
     )  # fmt: skip
     for each in view.left:
         complain(f"{each.kind} {each.id} keeps its version: {each.reason}")
-    told = f"template {args.name} is at version {view.active_version}{_also(args, view)}"
-    return done(f"{told}\n{NEVER_CODE}", view)
+    text = f"template {args.name} is at version {view.active_version}{_also(args, view)}"
+    return done(f"{text}\n{NEVER_CODE}", view)
 
 
 def _also(args: Namespace, view: ActivatedTemplate) -> str:
-    told = ""
+    text = ""
     if args.pending:
-        told += f"; changed {view.jobs_changed} waiting jobs, {view.schedules_changed} schedules"
+        text += f"; changed {view.jobs_changed} waiting jobs, {view.schedules_changed} schedules"
     if args.replay_failed:
-        told += f"; {view.jobs_replayed} failed jobs run again"
+        text += f"; {view.jobs_replayed} failed jobs run again"
     if view.left_count:
-        told += f"; {view.left_count} keep their version"
+        text += f"; {view.left_count} keep their version"
     if view.jobs_running:
         again = f"quorate templates rollback {shlex.quote(args.name)} {view.version}"
-        told += (
-            f"\n{view.jobs_running} jobs of other versions run, and go on with these: once they "
-            f"have ended, `{again} --replay-failed` runs again what has failed"
+        text += (
+            f"\n{view.jobs_running} jobs of other versions are running and keep those "
+            f"versions: once they have ended, `{again} --replay-failed` reruns the ones "
+            "that failed"
         )
-    return told
+    return text
 
 
 async def run_tag(client: Client, args: Namespace) -> Shown:
-    """quorate templates tag"""
+    """Runs `quorate templates tag`."""
     version = args.of or (await client.templates.get(args.name)).version
     view: TemplateView = await client.templates.tag(args.name, args.tag, version)
     return done(f"tag {args.tag} of template {args.name} is version {view.version}", view)
 
 
 async def run_untag(client: Client, args: Namespace) -> Shown:
-    """quorate templates untag"""
+    """Runs `quorate templates untag`."""
     await client.templates.untag(args.name, args.tag)
     data = {"name": args.name, "tag": args.tag, "deleted": True}
     return done(f"template {args.name} has no tag {args.tag}", data)
 
 
 async def run_share(client: Client, args: Namespace) -> Shown:
-    """quorate templates share"""
+    """Runs `quorate templates share`."""
     view = await client.templates.share(args.name, *args.tenants)
-    told = ", ".join(view.shared_with) or "nobody else"
-    return done(f"template {args.name} may be used by {told}", view)
+    text = ", ".join(view.shared_with) or "nobody else"
+    return done(f"template {args.name} may be used by {text}", view)
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
-    """quorate templates delete"""
+    """Runs `quorate templates delete`."""
     await client.templates.delete(args.name, if_version=args.if_version)
     return done(f"template {args.name} is deleted", {"name": args.name, "deleted": True})
