@@ -118,7 +118,8 @@ def _show_list(result: list[dict[str, Any]]) -> None:
 
 def _show_restored(result: dict[str, Any]) -> None:
     print(
-        f"{result['data']}: node {result['node']} with the state of {result['state_at']}, {_counts(result)}"
+        f"{result['data']}: node {result['node']} with the state of {result['state_at']}, "
+        f"{_counts(result)}"
     )
     if result["quiet"]:
         print(

@@ -144,7 +144,8 @@ def run_purge(args: Namespace) -> int:
             return 1
     with progress(lambda: PURGED_IN_PART) as tell:
         result = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
-    text = f"cancelled {result.cancelled} jobs of queue {args.name}{way_back_for_many(args, result.undo)}"
+    undo_hint = way_back_for_many(args, result.undo)
+    text = f"cancelled {result.cancelled} jobs of queue {args.name}{undo_hint}"
     print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
     return 0
 

@@ -161,7 +161,7 @@ def test_a_list_names_what_was_meant_to_be_a_backup(
     ("words", "said"),
     [
         (["list", "{}"], "CREATED_AT                INDEX  BYTES"),
-        (["verify", "{}/b.tar"], "a good backup of 1970-01-01T00:00:01.000Z, log index 30"),
+        (["verify", "{}/b.tar"], "a valid backup taken at 1970-01-01T00:00:01.000Z, log index 30"),
         (["restore", "{}/b.tar", "--", *FLAGS, "--data", "{}/d"], "state of 1970-01-01T00:00:03"),
     ],
 )

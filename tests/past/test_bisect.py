@@ -227,8 +227,8 @@ def test_only_the_range_that_is_asked_for_counts(
     assert (code, told["found"], told["already_at"]) == (1, False, "2025-12-01T14:03:00.000Z")
     show_bisect(told)
     assert capsys.readouterr().out.splitlines()[:2] == [  # the log itself reaches back further
-        "concurrency(mail) < 50: already so at 2025-12-01 14:03:00Z, where the search begins",
-        "An earlier --from may tell more",
+        "concurrency(mail) < 50: already true at 2025-12-01 14:03:00Z, where the search begins",
+        "Try an earlier --from",
     ]
     assert main(["bisect", *until, "--to", "2025-11-01T00:00:00Z", str(tmp_path)]) == 1
     assert "reaches back to 2025-12-01T14:00:00.000Z only" in capsys.readouterr().err

@@ -226,7 +226,7 @@ def test_a_log_to_follow_and_one_that_was_do_not_go_together(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert quorate(["rehearse", "--for", "1h", "--data", "x"]) == 2
-    assert "give one" in capsys.readouterr().err
+    assert "give only one" in capsys.readouterr().err
 
 
 async def test_following_goes_on_where_the_first_pass_has_ended(

@@ -72,7 +72,7 @@ async def test_the_command_line_does_it_too(url: str, capsys: pytest.CaptureFixt
     vague = await typed(capsys, url, "calendars", "import", "c", "--country", "DE")
     assert (vague.code, "--years" in vague.err) == (2, True)
     wrong = await typed(capsys, url, "calendars", "create", "c", "2026-02-30")
-    assert (wrong.code, "'2026-02-30' is no date" in wrong.err) == (2, True)
+    assert (wrong.code, "'2026-02-30' is not a date" in wrong.err) == (2, True)
 
 
 async def test_a_schedule_follows_its_calendar(url: str) -> None:

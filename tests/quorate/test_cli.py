@@ -232,8 +232,8 @@ async def test_a_member_stays_until_the_others_have_its_finished_jobs(
     assert (removed.code, fake.at_risk) == (0, [])
     assert removed.err.splitlines() == [
         "quorate: waiting: only it has them",
-        "quorate: the others have fetched 25 % of it",
-        "quorate: the others have fetched 75 % of it",
+        "quorate: the other nodes have fetched 25 % of the history",
+        "quorate: the other nodes have fetched 75 % of the history",
     ]
     fake.at_risk = [200] * 1_000
     slow = await typed(capsys, fake.urls, "cluster", "replace", "n:2", "n:4", "--timeout", "0.2")

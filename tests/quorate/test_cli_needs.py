@@ -37,8 +37,8 @@ async def test_needs_are_given_at_submission_and_changed_afterwards(
         assert await told() == ({"api": "b"}, {"gpu": 0.5}, {"zone": "us"}, 9)
         capsys.readouterr()
         for flag, text, cure in (
-            ("--require", "zone==eu", "--avoid zone=eu is for all but these"),
-            ("--prefer", "zone!=eu", "--avoid zone=eu is for all but these"),
+            ("--require", "zone==eu", "to exclude workers, use --avoid zone=eu"),
+            ("--prefer", "zone!=eu", "to exclude workers, use --avoid zone=eu"),
             ("--require", "zone", "takes a name and a value"),
             ("--cost", "api=much", "a whole number: api=1500"),
         ):

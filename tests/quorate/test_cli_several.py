@@ -79,15 +79,15 @@ async def test_people_see_how_many_jobs_they_cancel_before_they_do(
             await client.submit("t", queue="q")
         await client.submit("u", queue="q")
         cancel, purge = ("jobs", "cancel", "--name", "t"), ("queues", "purge", "q")
-        assert await run(*cancel) == (1, "3 jobs, to which nothing was done\n")
-        assert await run(*purge) == (1, "nothing was done\n")
+        assert await run(*cancel) == (1, "3 jobs match; nothing was changed\n")
+        assert await run(*purge) == (1, "nothing was changed\n")
         assert (await client.queues.get("q")).ready == 4
         code, text = await run(*cancel)
         assert (code, text.splitlines()[0]) == (0, "cancelled 3 jobs")
-        assert text.splitlines()[1].startswith("to take it back within an hour: quorate undo ")
-        assert (await run(*purge))[1].startswith("cancelled 1 jobs of queue q\nto take it back")
+        assert text.splitlines()[1].startswith("to undo this within an hour: quorate undo ")
+        assert (await run(*purge))[1].startswith("cancelled 1 jobs of queue q\nto undo this")
         assert told == [
-            f"quorate: cancel {what} in 3 s; Ctrl-C stops it"
+            f"quorate: about to cancel {what} in 3 s; press Ctrl-C to abort"
             for what in ("3 jobs", "4 jobs of queue q", "3 jobs", "1 jobs of queue q")
         ]
         assert await run(*cancel, "--yes") == (0, "cancelled 0 jobs\n")
@@ -118,7 +118,7 @@ async def test_a_filter_without_a_value_does_not_mean_all(url: str, cli: Cli, ve
         job = await client.submit("t", queue="q")
         code, rows, err = await cli("jobs", verb, "--queue", "", "--name", "t")
         assert (code, rows) == (2, [])
-        assert err == "quorate: --queue is empty: say which queue is meant, or leave it out\n"
+        assert err == "quorate: --queue is empty: give a value, or omit the flag\n"
         assert await job.status() == "pending"
 
 

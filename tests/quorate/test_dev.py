@@ -68,7 +68,7 @@ async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_pa
         await said("3 nodes and 0 workers run")
         nodes = children_of(process.pid)
         os.kill(nodes[0], signal.SIGKILL)
-        await said("was killed; the others go on. To start it again:")
+        await said("was killed; the others keep running. To start it again:")
         await said("cluster.main --listen 127.0.0.1:")
         urls = [f"http://127.0.0.1:{http + index}" for index in range(3)]
         async with Client(urls, retry_seconds=60) as client:
@@ -195,7 +195,7 @@ async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_pat
         async with asyncio.timeout(100):
             seen = (await process.communicate())[0].decode()
         assert process.returncode == 1
-        assert "ended by itself with exit code 3" in seen
+        assert "exited unexpectedly with exit code 3" in seen
     finally:
         os.kill(int((tmp_path / "left.pid").read_text()), signal.SIGKILL)
 
@@ -228,7 +228,7 @@ def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
     with socket.socket() as running:
         running.bind(("127.0.0.1", base))
         running.listen()
-        with pytest.raises(UsageError, match="does their cluster run already"):
+        with pytest.raises(UsageError, match="their cluster is already running"):
             dev_ports.raft_ports(None, 3, tmp_path)
 
 

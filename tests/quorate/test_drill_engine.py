@@ -178,7 +178,7 @@ async def test_others_see_a_drill_and_end_it(client: Client) -> None:
     (announcement,) = await standing(client)
     assert announcement.payload["drill"] == "toy"
     assert announcement.tags == [TAG]
-    with pytest.raises(DrillError, match="another drill runs"):
+    with pytest.raises(DrillError, match="another drill is running"):
         await play(client, Toy)
     assert await end_all(client) == {"queues": [announcement.queue]}
     report = await drill

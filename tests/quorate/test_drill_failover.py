@@ -200,7 +200,7 @@ async def test_a_leader_that_the_cluster_cannot_do_without_is_not_killed(
     drill = make("touch killed", "touch started")
     with pytest.raises(DrillError, match="only 1 of 3 voters"):
         await drill.kill()
-    assert await drill.fail_back() == "it never left"
+    assert await drill.fail_back() == "leadership was never moved"
     assert not (tmp_path / "killed").exists()
 
 

@@ -53,7 +53,7 @@ async def test_the_command_for_dead_letters_does_so_too(
     argv = ["dlq", verb, "--all", "--nodes", "http://127.0.0.1:1"]
     assert await asyncio.to_thread(main, argv) == 1
     assert patience == [MANY_SECONDS]
-    assert "`quorate undo --list` shows how to take back what was done" in capsys.readouterr().err
+    assert "`quorate undo --list` shows how to undo the changes made" in capsys.readouterr().err
 
 
 async def test_a_forecast_is_waited_for_as_long_as_a_node_takes(patience: list[float]) -> None:

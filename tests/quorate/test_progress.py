@@ -85,8 +85,10 @@ def test_undo_says_how_many_are_left_without_naming_thousands(
     monkeypatch.setattr(Undo, "run", run)
     assert main(["undo", "7", "--nodes", "http://127.0.0.1:1"]) == 1
     said = capsys.readouterr().err.splitlines()
-    assert said[:2] == [f"quorate: job {n} is left: it has begun" for n in ("0 (refund)", "1")]
-    assert (len(said), said[-1].split(";")[0]) == (21, "quorate: 3611 more jobs are left")
+    assert said[:2] == [
+        f"quorate: job {n} was not restored: it has begun" for n in ("0 (refund)", "1")
+    ]
+    assert (len(said), said[-1].split(";")[0]) == (21, "quorate: 3611 more jobs are not restored")
 
 
 def test_an_undo_that_is_repeated_does_not_say_how_things_are_now(
@@ -94,7 +96,7 @@ def test_an_undo_that_is_repeated_does_not_say_how_things_are_now(
 ) -> None:
     """Somebody may have cancelled the same jobs again since."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    for open_jobs, said in ((5, "5 as before"), (0, "5 came back at an earlier undo")):
+    for open_jobs, said in ((5, "5 restored"), (0, "5 were restored by an earlier undo")):
 
         async def run(*_: Any, dry_run: bool = False, left: int = open_jobs, **__: Any) -> Any:
             return TakeBackAnswer(left if dry_run else 5)

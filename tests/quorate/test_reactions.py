@@ -44,7 +44,7 @@ async def test_a_second_event_of_a_task_needs_an_id(capsys: pytest.CaptureFixtur
 
         for _ in range(2):
             assert '"event":"payment:*"' in await cli("on", "payment:*", "book")
-        assert "--id of its own" in await cli("on", "refund:*", "book")
+        assert "its own --id" in await cli("on", "refund:*", "book")
         assert '"event":"refund:*"' in await cli("on", "refund:*", "book", "--id", "refunds")
         for job, told in (("[1]", "an object"), ('{"payload": 1}', "give it none"), ("{", "JSON")):
             assert told in await cli("on", "payment:*", "book", "--job", job)

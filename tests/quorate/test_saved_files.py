@@ -87,9 +87,9 @@ async def test_json_is_known_by_its_beginning(fake: FakeCluster, cli: Cli, tmp_p
 @pytest.mark.parametrize(
     ("name", "content", "told"),
     [
-        ("s.yaml", "schedules:\n  - id: a", "is YAML: write TOML or JSON"),
-        ("s.toml", 'timezone = "Europe/Berlin"\n' + ONE, "`timezone` stands beside `schedules`"),
-        ("s.toml", ONE + ONE.replace("[[schedules]]", "[[schedule]]"), "`schedule` stands beside"),
+        ("s.yaml", "schedules:\n  - id: a", "does not read: use TOML or JSON"),
+        ("s.toml", 'timezone = "Europe/Berlin"\n' + ONE, "`timezone` is outside `schedules`"),
+        ("s.toml", ONE + ONE.replace("[[schedules]]", "[[schedule]]"), "`schedule` is outside"),
         ("s.toml", ONE.replace("[[schedules]]", "[[schedule]]"), "name it `schedules`"),
         ("s.toml", ONE.replace("[[schedules]]", "[Schedules]"), "name it `schedules`"),
         ("s.json", '{"id": "a", "name": "t", "id": "b"}', "'id' comes twice"),
@@ -234,7 +234,7 @@ def test_addresses_have_many_forms() -> None:
 
 async def test_who_names_a_file_as_curl_takes_it_is_told_how(cli: Cli) -> None:
     code, out = await cli("submit", "t", "--payload", "@job.json")
-    assert (code, "write - and < FILE" in out) == (2, True), out
+    assert (code, "pass - and redirect stdin with < FILE" in out) == (2, True), out
 
 
 WINDOWS = ["22:00-06:00", "mon,fri@08:00 - 18:00"]

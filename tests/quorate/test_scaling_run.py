@@ -120,7 +120,7 @@ async def test_of_two_that_see_to_one_pool_one_stands_by(capfd: Any) -> None:
         await second.look()
         await first.look()
     assert (cluster.workers, cluster.told, cluster.kept) == (2, [2], [2])
-    assert capfd.readouterr().err.count("stands by") == 1
+    assert capfd.readouterr().err.count("standing by") == 1
     await first._turns.leave()
     await second.look()
     assert cluster.told == [2, 9]

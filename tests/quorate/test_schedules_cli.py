@@ -143,10 +143,10 @@ async def test_files_are_applied(fake: FakeCluster, cli: Cli, tmp_path: Path, ki
         (("create", "t", "--cron", "@daily", "--payload", "{"), "is not JSON"),
         (("apply", "--cron", "@daily"), "name the schedule and its task"),
         (("apply", "--file", "missing.toml"), "cannot read missing.toml"),
-        (("change", "x"), "say what shall change"),
-        (("change", "x", "--queue", "q", "--unset", "queue"), "given and unset"),
+        (("change", "x"), "nothing to change"),
+        (("change", "x", "--queue", "q", "--unset", "queue"), "both given and named in --unset"),
         (("preview",), "exactly one"),
-        (("stop-backfill", "x", "0"), "from 1 on"),
+        (("stop-backfill", "x", "0"), "at least 1"),
     ],
 )
 async def test_wrong_usage_is_code_2(cli: Cli, argv: tuple[str, ...], text: str) -> None:
@@ -185,7 +185,7 @@ async def test_runs_beside_the_plan(fake: FakeCluster, cli: Cli) -> None:
         "submitted job 8\n",
     )
     assert sent(fake)[2] == {"payload": [1], "overlap": "allow_all"}
-    assert "left out" in (await cli("trigger", "x", "--overlap", "skip"))[1]
+    assert "skipped" in (await cli("trigger", "x", "--overlap", "skip"))[1]
     span = ("2026-01-01T00:00:00.000Z", "2026-02-01T00:00:00.000Z")
     code, out = await cli("backfill", "x", *span, "--dry-run")
     assert (code, out.splitlines()[-1]) == (0, "2027-03-28T01:00:00.000Z")

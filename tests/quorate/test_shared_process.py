@@ -175,7 +175,7 @@ async def test_a_worker_leaves_whatever_a_task_has_left_behind(
     process = await start("--grace-seconds", "0.1")
     await finished(fake, job_id)
     process.terminate()
-    assert "that does not end" in await ended(process)
+    assert "did not finish in time" in await ended(process)
     assert process.returncode == 0
 
 
@@ -197,7 +197,7 @@ async def test_a_job_that_stops_the_event_loop_ends_alone(
     assert (await finished(fake, stops))["status"] == "completed"
     assert (await finished(fake, neighbour))["attempt"] == 1
     process.terminate()
-    assert "going on" in await ended(process)
+    assert "the worker continues" in await ended(process)
     assert process.returncode == 0
 
 

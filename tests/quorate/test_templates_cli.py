@@ -79,7 +79,7 @@ async def test_what_has_left_a_folder_is_deleted_on_request(typed: Typed, tmp_pa
     other = tmp_path / "other"
     other.mkdir()
     (other / "new.json").write_text('{"job": {"name": "t"}}')
-    assert "another folder" in (await typed("apply", other, "--prune")).err
+    assert "may be the wrong one" in (await typed("apply", other, "--prune")).err
     (other / "new.json").unlink()
     done = {
         each["name"]: each["does"] for each in (await typed("apply", tmp_path, "--prune")).lines
@@ -122,7 +122,7 @@ async def test_files_come_back_as_they_went(typed: Typed, tmp_path: Path) -> Non
     assert before == {file.name: file.read_bytes() for file in second.iterdir()}
     (first / "t.toml").write_text('job = {name = "t", priority = 9}')
     refused = await typed("export", "t", first)
-    assert (refused.code, "t.toml says something else" in refused.err) == (1, True)
+    assert (refused.code, "t.toml has a different definition" in refused.err) == (1, True)
 
 
 async def test_values_have_the_types_of_their_parameters(typed: Typed, tmp_path: Path) -> None:

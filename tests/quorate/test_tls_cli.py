@@ -80,7 +80,7 @@ def test_a_nodes_folder_holds_all_that_it_needs(
     (made / "nodes" / "ca.crt").write_bytes(b"another")
     code, text = issue(capsys, made, "--node", "c:1")
     assert code == 2
-    assert "another authority's" in text
+    assert "belongs to another authority" in text
     assert not (made / "nodes" / "c-1.key").exists()
 
 
@@ -146,7 +146,7 @@ def test_show_says_whose_it_is_and_how_long(made: Path, capsys: pytest.CaptureFi
     assert json.loads(run(capsys, "show", str(made / "ca.crt"))[1])["authority"] is True
     code, text = run(capsys, "show", str(made / "ca.key"))
     assert code == 2
-    assert "no certificate" in text
+    assert "not a certificate" in text
 
 
 def test_file_names_hold_no_surprises() -> None:

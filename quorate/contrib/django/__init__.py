@@ -1,9 +1,11 @@
-"""Django on Quorate: a backend for `django.tasks`, `manage.py quorate_worker`, jobs in the admin.
+"""The Django integration: a backend for `django.tasks`, `manage.py quorate_worker`, and jobs in the
+admin.
 
-TASKS = {"default": {"BACKEND": "quorate.django.TaskBackend"}}
-INSTALLED_APPS = [..., "quorate.django"]        # for the command, the admin and the outbox
+    TASKS = {"default": {"BACKEND": "quorate.django.TaskBackend"}}
+    INSTALLED_APPS = [..., "quorate.django"]        # for the command, the admin and the outbox
 
-Names are loaded at first use, as Django imports this before its applications are ready.
+`TaskBackend` submits jobs, and `app` is the application that workers run. Names are imported
+lazily, because Django imports this package before its applications are ready.
 """
 
 from __future__ import annotations

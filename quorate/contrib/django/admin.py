@@ -1,6 +1,7 @@
-"""Jobs in Django's admin: a list with filters, a page for each, and the actions cancel and retry.
+"""Shows jobs in Django's admin: a filtered list, a detail page, and cancel and retry actions.
 
-They are read from the cluster, page by page. What is shown of them is escaped by the templates."""
+Jobs are read from the cluster page by page. The templates escape their content.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +32,11 @@ ACTIONS: dict[str, tuple[str, Callable[[Client, list[str]], Any]]] = {
     "cancel": ("cancelled", lambda client, ids: client.jobs.cancel_many(ids)),
     "retry": ("started again", lambda client, ids: client.jobs.retry_many(ids)),
 }
-TOLD_MAX = 5  # refusals
+REFUSALS_SHOWN_MAX = 5  # Refusals that are shown individually.
 
 
 class JobAdmin(admin.ModelAdmin):
-    """No part of `ModelAdmin` that would ask the database for a job."""
+    """The admin for jobs. It replaces every view of `ModelAdmin` that would query the database."""
 
     def has_add_permission(self, request: HttpRequest, *_: Any) -> bool:
         return False
@@ -44,7 +45,8 @@ class JobAdmin(admin.ModelAdmin):
         return False
 
     def get_urls(self) -> list[Any]:
-        """Those by which the admin's index, its log and its users find a model."""
+        """Returns the list and detail URLs, under the names that the admin's index and log
+        expect."""
 
         admitted = self.admin_site.admin_view
         return [
@@ -57,7 +59,7 @@ class JobAdmin(admin.ModelAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: Mapping[str, Any] | None = None
     ) -> HttpResponse:
-        """`cursor` in the address leads to the next page."""
+        """Shows one page of jobs, selected by the `cursor` parameter, and handles bulk actions."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         if request.method == "POST":
@@ -69,7 +71,7 @@ class JobAdmin(admin.ModelAdmin):
         try:
             found, queues = self._ask(request, partial(_page, wanted, request.GET.get("cursor")))
         except (QuorateError, ValueError) as error:
-            self._tell(request, error)
+            self._show_error(request, error)
         names = {*loaded(), *(job.name for job in found.items)}
         choices = {
             "status": get_args(Status),
@@ -86,14 +88,14 @@ class JobAdmin(admin.ModelAdmin):
             "next": found.next_cursor and _query(request, cursor=found.next_cursor),
             "is_first": "cursor" not in request.GET,
             "first": _query(request, cursor=None),
-            "is_inside": VERSION >= (6, 0),  # where the admin's style wants the filters
+            "is_inside": VERSION >= (6, 0),  # Django 6.0 moved the filters in the page.
         }
         return self._answer(request, "list", context, extra_context)
 
     # -- one job ---------------------------------------------------------------------------------
 
     def job_view(self, request: HttpRequest, job_id: str) -> HttpResponse:
-        """A job with its arguments, error, log and attempts."""
+        """Shows a job with its arguments, error, log and attempts."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         if request.method == "POST":
@@ -102,7 +104,7 @@ class JobAdmin(admin.ModelAdmin):
         try:
             details = self._ask(request, partial(_details, job_id))
         except (QuorateError, ValueError) as error:
-            self._tell(request, error)
+            self._show_error(request, error)
             if isinstance(error, NotFound):
                 return HttpResponseRedirect(
                     reverse(f"{self.admin_site.name}:quorate_job_changelist")
@@ -118,22 +120,22 @@ class JobAdmin(admin.ModelAdmin):
         client, thread = scheduler.sync_parts()
         return thread.call(ask(client))
 
-    def _tell(self, request: HttpRequest, error: Exception) -> None:
+    def _show_error(self, request: HttpRequest, error: Exception) -> None:
         messages.error(request, f"Quorate: {error}")
 
     def _act(self, request: HttpRequest, ids: list[str]) -> None:
-        """Cancels jobs, or runs them again, and says what became of that."""
+        """Cancels or retries jobs, and reports the outcome as admin messages."""
         if not self.has_change_permission(request):
             raise PermissionDenied
         action = request.POST.get("action", "")
         if action not in ACTIONS or not ids:
-            messages.warning(request, "Choose jobs, and what is to be done with them.")
+            messages.warning(request, "Select at least one job and an action.")
             return
         done, act = ACTIONS[action]
         try:
             results: Sequence[ItemResult] = self._ask(request, lambda client: act(client, ids))
         except (QuorateError, ValueError) as error:
-            self._tell(request, error)
+            self._show_error(request, error)
             return
         changed = [each for each in results if each.ok]
         for each in changed:
@@ -141,10 +143,10 @@ class JobAdmin(admin.ModelAdmin):
         if changed:
             messages.success(request, f"{len(changed)} {done}.")
         refused = [each for each in results if not each.ok]
-        for each in refused[:TOLD_MAX]:
+        for each in refused[:REFUSALS_SHOWN_MAX]:
             messages.warning(request, f"Job {each.id}: {each.detail or each.code}")
-        if len(refused) > TOLD_MAX:
-            messages.warning(request, f"{len(refused) - TOLD_MAX} more were refused.")
+        if len(refused) > REFUSALS_SHOWN_MAX:
+            messages.warning(request, f"{len(refused) - REFUSALS_SHOWN_MAX} more were refused.")
 
     def _answer(
         self, request: HttpRequest, name: str, *contexts: Mapping[str, Any] | None
@@ -186,7 +188,7 @@ async def _details(job_id: str, client: Client) -> dict[str, Any]:
     }
     try:
         return {**found, "logs": await client.jobs.logs(job_id)}
-    except AccessDenied:  # the key sees jobs, but not what is in them
+    except AccessDenied:  # The API key may not see logs.
         return found
 
 
@@ -195,7 +197,7 @@ def _text(value: Any) -> str:
 
 
 def _query(request: HttpRequest, **changes: str | None) -> str:
-    """The address of this page with other parameters; None leaves one out."""
+    """Returns this page's query string with changed parameters. None removes a parameter."""
     kept = {**request.GET.dict(), **changes}
     return "?" + urlencode({name: value for name, value in kept.items() if value})
 
@@ -203,7 +205,7 @@ def _query(request: HttpRequest, **changes: str | None) -> str:
 def _links(
     request: HttpRequest, name: str, values: Sequence[str], *, is_any: bool = True
 ) -> list[dict[str, Any]]:
-    """As the admin's template of a filter wants them."""
+    """Returns the choices of a filter, in the format of the admin's filter template."""
     chosen = request.GET.get(name) or ("" if is_any else values[0])
     shown = [*([("", "All")] if is_any else []), *((value, value) for value in values)]
     return [

@@ -1,4 +1,4 @@
-"""The application `quorate.django` of a project."""
+"""The Django application config of `quorate.django`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The backend of Django's tasks: what is enqueued becomes a job of a Quorate cluster."""
+"""The backend for `django.tasks`, which submits each enqueued task as a Quorate job."""
 
 from __future__ import annotations
 
@@ -28,7 +28,11 @@ JOB_ID_DIGITS_MAX = 18
 
 
 class TaskBackend(BaseTaskBackend):
-    """`OPTIONS` are those of `Options` and all that is said of jobs, as `max_retries`."""
+    """Runs Django's tasks on a Quorate cluster.
+
+    `OPTIONS` accepts the fields of `Options`, and default job options such as `max_retries`.
+    Invalid options raise InvalidTaskBackend.
+    """
 
     supports_defer = True
     supports_async_task = True
@@ -44,21 +48,27 @@ class TaskBackend(BaseTaskBackend):
         self.scheduler = scheduler_for(self.settings)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Within a transaction the job is submitted when that has committed, or with it by the
-        outbox. Raises what a submission raises, such as quorate.Unavailable."""
+        """Submits a task, and returns its `TaskResult`.
+
+        Inside a transaction, the job is by default submitted after the commit. With an outbox, it
+        is written as part of the transaction.
+
+        Raises:
+            QuorateError: The submission failed, for example with `Unavailable`.
+        """
         self.validate_task(task)
         now = timezone.now()
         call = Call(
             args=list(args),
             kwargs=dict(kwargs),
-            # Nodes count in milliseconds, and no task starts before it was enqueued.
+            # Truncate to the nodes' milliseconds, so that no task seems to start before this.
             enqueued_at=now.replace(microsecond=now.microsecond // 1000 * 1000),
             priority=task.priority,
             run_after=task.run_after,
             backend=self.alias,
         )
         enqueued = result(task, self.alias, "", call)
-        # As Django has written them: in JSON's types.
+        # Django has normalised them to JSON types.
         call.args, call.kwargs = enqueued.args, enqueued.kwargs
         waits_for = open_transactions() if self.settings.enqueue_on_commit else []
         if self.settings.outbox or waits_for:
@@ -84,26 +94,31 @@ class TaskBackend(BaseTaskBackend):
         signal("task_enqueued").send(type(self), task_result=enqueued)
 
     def _options(self, task: Any, call: Call) -> Mapping[str, Any]:
-        said = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}
-        options = {**self.settings.job, **said}
+        declared = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}
+        options = {**self.settings.job, **declared}
         if is_computed(options):
             given = [None, *call.args] if task.takes_context else call.args
             bound = header_of(task.func).bind(*given, **call.kwargs)
             options = computed(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
-        if task.priority:  # else the cluster may know that it is urgent
+        if task.priority:  # Otherwise the task's declared priority applies.
             options["priority"] = job_priority(task.priority)
-        # With a moment that is over the task runs at once, as with other backends.
+        # With a time in the past the task runs at once, as with other backends.
         if task.run_after is not None and (run_at := _aware(task.run_after)) > timezone.now():
             options["run_at"] = run_at
         return options
 
     def get_result(self, result_id: str) -> Any:
-        """Raises TaskResultDoesNotExist."""
+        """Returns the `TaskResult` with this id, from the cluster or the outbox.
+
+        Raises:
+            TaskResultDoesNotExist: This backend has no such result.
+            Unavailable: No node responds, and the job is not in the outbox.
+        """
         result_id, outbox = str(result_id), self.settings.outbox
         try:
             view = self._find(result_id)
-        except Unavailable:  # a job that still waits in the database is known all the same
+        except Unavailable:  # A job that is still in the outbox can be found anyway.
             written = outbox and written_result(outbox, result_id, self.alias)
             if not written:
                 raise
@@ -111,7 +126,7 @@ class TaskBackend(BaseTaskBackend):
         if view is None and outbox is not None:
             if (written := written_result(outbox, result_id, self.alias)) is not None:
                 return written
-            view = self._find(result_id)  # it may have been handed on meanwhile
+            view = self._find(result_id)  # It may have been relayed meanwhile.
         task = None if view is None else find_task(view.name)
         if view is None or task is None:
             raise TaskResultDoesNotExist(result_id)
@@ -119,12 +134,12 @@ class TaskBackend(BaseTaskBackend):
         return thread.call(result_of(client, view, task, self.alias))
 
     async def aget_result(self, result_id: str) -> Any:
-        """As `get_result`."""
+        """The async version of `get_result`."""
         asks_database = self.settings.outbox is not None
         return await sync_to_async(self.get_result, thread_sensitive=asks_database)(result_id)
 
     def _find(self, result_id: str) -> JobView | None:
-        """The job of a result, if the cluster has it."""
+        """Returns the job with this result id, or None if the cluster does not have it."""
         client, thread = self.scheduler.sync_parts()
         if result_id.isdecimal() and len(result_id) <= JOB_ID_DIGITS_MAX:
             with suppress(NotFound):
@@ -135,7 +150,7 @@ class TaskBackend(BaseTaskBackend):
         return None
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
-        """What only the whole project can tell."""
+        """Django system check: the outbox's database must exist, and this app must be installed."""
         from django.apps import apps
         from django.conf import settings
 
@@ -148,7 +163,7 @@ class TaskBackend(BaseTaskBackend):
                 checks.Error(f"{where}: no database {alias!r}", f"Use {known}.", id="quorate.E001")
             ]
         if not apps.is_installed("quorate.django"):
-            hint = "Add 'quorate.django' to INSTALLED_APPS, whose migration makes it."
+            hint = "Add 'quorate.django' to INSTALLED_APPS; its migration creates the table."
             return [checks.Error(f"{where} needs a table in {alias!r}.", hint, id="quorate.E002")]
         return []
 

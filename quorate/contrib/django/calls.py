@@ -1,4 +1,4 @@
-"""A call of one of Django's tasks as the payload of a job, and the names of both sides."""
+"""The job payload for a Django task, and the mapping of task names, ids and priorities."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ logger = logging.getLogger("quorate")
 
 
 class Call(Struct, omit_defaults=True, kw_only=True):
-    """`id` is given where the job had to have one before the cluster knew of it."""
+    """The payload of a Django task's job. `id` is set if the result needed an id before the job was
+    submitted."""
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
@@ -34,20 +35,21 @@ class Call(Struct, omit_defaults=True, kw_only=True):
 
 
 def job_priority(priority: int) -> int:
-    """Of 1 (first) to 10, for one of Django's from 100 (first) to -100. What is above or below the
-    default there is so here, too."""
+    """Maps Django's priority, 100 (first) to -100, to Quorate's, 1 (first) to 10. Only Django's
+    default maps to Quorate's default."""
     if priority > 0:
         return 5 - -(-priority // 25)
     return 5 + -(priority // 20)
 
 
 def new_id(name: str) -> str:
-    """One that nobody else has. It tells the task, as the cluster finds a job by key and task."""
+    """Returns a unique result id. It starts with a hash of the task's name, because the cluster
+    needs both task and key to find a job."""
     return _hash_of(name) + uuid4().hex
 
 
 def name_in(result_id: str) -> str | None:
-    """The task of a job with such an id; None if this project has none."""
+    """Returns the name of the task in a result id, or None if this project has no such task."""
     wanted = result_id[:HASH_DIGITS]
     for known in (loaded, _importable):
         for name in known():
@@ -61,8 +63,8 @@ def _hash_of(name: str) -> str:
 
 
 def find_task(name: str) -> Any:
-    """The task at this path, or None. Whoever may submit chooses names, so only modules that the
-    project itself has loaded are looked into."""
+    """Returns the task with this dotted path, or None. Any submitter can choose a name, so the name
+    never causes an import of its own."""
     module, _, attribute = name.rpartition(".")
     found: Any = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if issubclass(type(found), Task) and found.module_path == name:
@@ -71,7 +73,7 @@ def find_task(name: str) -> Any:
 
 
 def as_called(task: Any, call: Call, queue: str, backend: str) -> Any:
-    """The task with what `using` has changed."""
+    """Returns the task with the overrides that `using` applied when it was enqueued."""
     try:
         return replace(
             task,
@@ -80,38 +82,40 @@ def as_called(task: Any, call: Call, queue: str, backend: str) -> Any:
             queue_name=queue,
             backend=backend,
         )
-    except InvalidTask:  # by settings that have changed since then
+    except InvalidTask:  # The settings have changed since then.
         return task
 
 
 @cache
 def tasks() -> dict[str, Any]:
-    """All tasks of the project by their paths. Raises what its modules raise when they are
-    imported."""
+    """Imports all tasks of the project, and returns them by dotted path. Import errors
+    propagate."""
     import_tasks()
-    _loaded.cache_clear()  # it may have looked while one of them was being imported
+    _loaded.cache_clear()  # It may have been filled in the middle of an import.
     return loaded()
 
 
 def loaded() -> dict[str, Any]:
-    """Those in modules that this process has imported."""
+    """Returns the tasks in the modules that this process has already imported."""
     return _loaded(len(sys.modules))
 
 
 @lru_cache(maxsize=1)
 def _loaded(modules: int) -> dict[str, Any]:
-    """Each in the module of its function and under that name, where its path leads."""
+    """Scans for tasks that are defined at their own dotted path. `modules` is only the cache
+    key."""
     return {
         value.module_path: value
         for name, module in list(sys.modules.items())
         for attribute, value in list(getattr(module, "__dict__", {}).items())
-        # Not by isinstance, for which lazy objects would do their work.
+        # Not isinstance, which would evaluate lazy objects.
         if issubclass(type(value), Task) and value.module_path == f"{name}.{attribute}"
     }
 
 
 def _importable() -> dict[str, Any]:
-    """For web processes, which have to answer even if a module is for workers only."""
+    """Returns the tasks that can be imported. A web process must keep working even if a module
+    imports only on workers."""
     _import_once()
     return loaded()
 

@@ -1,5 +1,4 @@
-"""The connections of task backends to their clusters: one for all threads of a process, though
-Django makes a backend for each of them."""
+"""Shares one cluster connection among all threads, although Django creates a backend per thread."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ _lock = threading.Lock()
 
 
 def scheduler_for(options: Options) -> Scheduler:
-    """Reaches nothing before its first call."""
+    """Returns the shared Scheduler for these options. It connects on first use."""
     nodes = options.nodes
     names = tuple(nodes) if isinstance(nodes, (list, tuple)) else nodes
     asked = (names, options.key, options.retry_seconds, options.large_outputs)
@@ -31,7 +30,7 @@ def scheduler_for(options: Options) -> Scheduler:
 
 
 def clusters() -> dict[str, Scheduler]:
-    """By the backends of TASKS that lead there; without any, the one that QUORATE_NODES names."""
+    """Returns the Scheduler of each Quorate backend by alias, or else one for QUORATE_NODES."""
     from .backend import TaskBackend
     from .tasks_api import task_backends
 
@@ -42,7 +41,7 @@ def clusters() -> dict[str, Scheduler]:
 
 
 def use_nodes(nodes: str | Sequence[str]) -> None:
-    """Whatever the settings say: a worker was told where its cluster is."""
+    """Points every backend at the worker's nodes, overriding the settings."""
     with _lock:
         for scheduler in _schedulers.values():
             scheduler.use_nodes(nodes)

@@ -1,4 +1,4 @@
-"""Does something when the transactions that are open here have committed."""
+"""Runs a callback after the caller's open Django transactions have committed."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 
 def open_transactions() -> list[str]:
-    """The databases in whose transaction the caller is. Those of Django's `TestCase` count only
-    where there are no others, and then as one."""
+    """Returns the aliases of the databases with an open transaction. Transactions of Django's
+    `TestCase` count only if there are no others, and then only one of them."""
     open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
     own = [
         each.alias
@@ -21,7 +21,7 @@ def open_transactions() -> list[str]:
 
 
 def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
-    """When all of them have committed; never if one of them is rolled back."""
+    """Calls `do` once all these databases have committed, and never if one rolls back."""
     left = set(aliases)
 
     def committed(alias: str) -> None:

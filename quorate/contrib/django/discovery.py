@@ -11,7 +11,7 @@ from django.apps import apps
 from django.utils.module_loading import autodiscover_modules
 
 LEFT_OUT = frozenset({"migrations", "tests", "testing", "node_modules"})
-# What a module with tasks has to import: `task` of Django, or Quorate's Scheduler.
+# A module with tasks must import Django's `task` or Quorate's `Scheduler`.
 IMPORTS = re.compile(
     rb"^from\s+(?:django[._]tasks[\w.]*\s+import\s+(?:\([^)]*|[^\n(]*)\btask\b"
     rb"|quorate[\w.]*\s+import\s+(?:\([^)]*|[^\n(]*)\bScheduler\b)",
@@ -20,8 +20,8 @@ IMPORTS = re.compile(
 
 
 def import_tasks() -> None:
-    """The module `tasks` of each installed application, and all others there that declare some:
-    workers have to know the tasks of a module that only a view imports."""
+    """Imports each installed app's `tasks` module, and its other modules that declare tasks.
+    Workers must also know the tasks of a module that only a view imports."""
     autodiscover_modules("tasks")
     for name in sorted(_declaring()):
         import_module(name)

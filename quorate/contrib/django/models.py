@@ -1,4 +1,4 @@
-"""What Django's admin and permissions need to know of jobs, which stand in no table."""
+"""An unmanaged `Job` model, which the admin and permissions need. Jobs have no database table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `OPTIONS` of a task backend may say, and the options of a single task."""
+"""The `OPTIONS` of a task backend, and the `job_options` decorator for a single task."""
 
 from __future__ import annotations
 
@@ -17,22 +17,24 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-BACKEND_VARIABLE = "QUORATE_DJANGO_BACKEND"  # whose cluster a worker joins, if there are several
+BACKEND_VARIABLE = "QUORATE_DJANGO_BACKEND"  # Selects the backend of a worker.
 OF_FUNCTION = "quorate_options"  # the attribute that `job_options` sets
-# Django's own words say these, for each task and each submission.
-SAID_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
+# Job options that are set through Django's own arguments, with Django's names for them.
+SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
 JOB_OPTIONS = frozenset({**JobOptions.__annotations__, **NeedsOptions.__annotations__})
-JOB_OPTIONS -= {*SAID_BY_DJANGO}
-FOR_WORKERS = frozenset({"kind", "non_retryable"})  # which nobody submits
+JOB_OPTIONS -= {*SET_BY_DJANGO}
+FOR_WORKERS = frozenset({"kind", "non_retryable"})  # Not sent with a submission.
 
 
 class Options(Struct, frozen=True):
-    """`nodes`, `key`, `retry_seconds` and `large_outputs` are those of a Scheduler.
+    """The parsed `OPTIONS` of a backend.
 
-    `enqueue_on_commit`: a job that is enqueued within a transaction goes to the cluster when that
-    has committed. `outbox`: the alias of the database in whose transactions jobs are written.
-    `result_ttl`: how long after its end a job is found by an id that was given in a transaction.
-    `job`: options of all jobs."""
+    * `nodes`, `key`, `retry_seconds`, `large_outputs`: as for `Scheduler`.
+    * `enqueue_on_commit`: a job enqueued inside a transaction is submitted after the commit.
+    * `outbox`: the alias of the database whose outbox receives the jobs.
+    * `result_ttl`: how long after its end a job can be found by an id assigned in a transaction.
+    * `job`: the default options of all jobs.
+    """
 
     nodes: str | Sequence[str] | None = None
     key: str | None = None
@@ -45,11 +47,11 @@ class Options(Struct, frozen=True):
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
-    """Raises TypeError, ValueError and TaskDefinitionError."""
+    """Parses `OPTIONS`. Raises TypeError, ValueError or TaskDefinitionError if they are invalid."""
     own = {name: value for name, value in given.items() if name in Options.__struct_fields__}
     rest = {name: value for name, value in given.items() if name not in own}
     if "job" in own:
-        raise ValueError("options of jobs stand beside the others, not in 'job'")
+        raise ValueError("put job options directly in OPTIONS, not in 'job'")
     _require_known(rest, {*Options.__struct_fields__} - {"job"})
     check_task("any", rest)
     return Options(**own, job={"max_retries": 0, **rest})
@@ -57,25 +59,29 @@ def read_options(given: Mapping[str, Any]) -> Options:
 
 def _require_known(options: Mapping[str, Any], others: AbstractSet[str]) -> None:
     for name in options:
-        if name in SAID_BY_DJANGO:
-            raise ValueError(f"{name} is said by Django's {SAID_BY_DJANGO[name]}=")
+        if name in SET_BY_DJANGO:
+            raise ValueError(f"set {name} with Django's {SET_BY_DJANGO[name]}= instead")
         if name not in JOB_OPTIONS | others:
             known = ", ".join(sorted(JOB_OPTIONS | others))
-            raise ValueError(f"unknown option {name!r}; there are {known}")
+            raise ValueError(f"unknown option {name!r}; the options are {known}")
 
 
 def options_of(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """What `job_options` has said."""
+    """Returns the options that `job_options` has set on the function."""
     return getattr(function, OF_FUNCTION, {})
 
 
 def job_options(**options: Unpack[TaskOptions]) -> Callable[[F], F]:
-    """Options of one task's jobs, for which Django has no words. Stands below `@task`, and means
-    nothing to other backends:
+    """Sets Quorate's job options for one Django task. Put it below `@task`. Other backends ignore
+    it.
 
-    @task
-    @job_options(max_retries=5, timeout="30s")
-    def send(address): ..."""
+        @task
+        @job_options(max_retries=5, timeout="30s")
+        def send(address): ...
+
+    Raises:
+        TaskDefinitionError: An option is invalid, or the decorator is above `@task`.
+    """
     try:
         _require_known(options, FOR_WORKERS)
     except ValueError as error:

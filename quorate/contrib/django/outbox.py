@@ -1,4 +1,5 @@
-"""The databases of a project for relays, which connect as its settings say; what waits there."""
+"""Connects relays to a project's databases using its settings, and reads results from the
+outbox."""
 
 from __future__ import annotations
 
@@ -17,13 +18,13 @@ from .tasks_api import TaskError, TaskResultStatus
 
 KINDS = {
     "postgresql": (POSTGRESQL, of_postgresql),
-    "mysql": (MYSQL, of_mysql),  # so Django calls MariaDB, too
+    "mysql": (MYSQL, of_mysql),  # Django also uses this name for MariaDB.
     "sqlite": (SQLITE, of_sqlite),
 }
 
 
 def database_of(alias: str) -> Database:
-    """Raises ValueError for one that has no outbox."""
+    """Returns the database of an alias. Raises ValueError if it is unknown or not supported."""
     if alias not in connections:
         raise ValueError(f"no database {alias!r}: DATABASES has {', '.join(connections)}")
     vendor = connections[alias].vendor
@@ -48,7 +49,7 @@ def database_of(alias: str) -> Database:
 
 
 class Written(Struct):
-    """What a row says of a task of Django."""
+    """The fields of an outbox row that holds a Django task."""
 
     name: str
     payload: Call
@@ -56,8 +57,7 @@ class Written(Struct):
 
 
 def written_result(alias: str, result_id: str, backend: str) -> Any:
-    """The result of a task whose job no relay has handed on yet, or which the cluster has refused.
-    None if it does not stand here."""
+    """Returns the result of a task whose job is waiting or refused in the outbox, or None."""
     if not result_id.isalnum():
         return None
     with connections[alias].cursor() as cursor:
@@ -75,7 +75,9 @@ def written_result(alias: str, result_id: str, backend: str) -> Any:
         return None
     known = {}
     if batch.startswith(REFUSED):
-        told = TaskError(exception_class_path="quorate.errors.ValidationError", traceback=error)
-        known = {"status": TaskResultStatus.FAILED, "errors": [told]}
+        task_error = TaskError(
+            exception_class_path="quorate.errors.ValidationError", traceback=error
+        )
+        known = {"status": TaskResultStatus.FAILED, "errors": [task_error]}
     task = as_called(task, call, written.queue, backend)
     return result(task, backend, result_id, call, **known)

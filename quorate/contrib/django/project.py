@@ -30,8 +30,8 @@ from .tasks_api import task_backends
 
 
 class _Hooks(Hooks):
-    """Those of all applications. Processes of workers call those of a process themselves, for each
-    application that they know, so here they belong to the start of the worker."""
+    """Runs the hooks of all member applications, and the outbox relays. Child processes call each
+    application's process hooks themselves, so here those run when the worker starts."""
 
     def __init__(self, app: Scheduler, members: Sequence[Scheduler]) -> None:
         super().__init__()
@@ -40,8 +40,8 @@ class _Hooks(Hooks):
         self._relays: list[Relay] = []
 
     async def start_worker(self) -> None:
-        _say_once()
-        # What is enqueued goes into these databases, so without a relay it would stay there.
+        _avoid_duplicate_logs()
+        # Without a relay, enqueued jobs would stay in these databases.
         for alias in sorted({each.settings.outbox or "" for each in _backends().values()} - {""}):
             self._relays.append(await Relay(alias, self._app).__aenter__())
         for member in self._members:
@@ -57,7 +57,7 @@ class _Hooks(Hooks):
 
 
 class Project(Scheduler):
-    """Gathers the tasks, schedules and hooks of others, which go on as they are."""
+    """A Scheduler that combines the tasks, schedules and hooks of the project's applications."""
 
     def __init__(self) -> None:
         if not apps.models_ready:
@@ -83,12 +83,12 @@ class Project(Scheduler):
             self._add(name, task)
 
     def _backend(self) -> TaskBackend | None:
-        """The one that is named, or `default`, or the only one."""
+        """Returns the backend that was named, or else `default`, or else the first one."""
         known = _backends()
         wanted = os.environ.get(BACKEND_VARIABLE, "")
         if wanted and wanted not in known:
             there = ", ".join(known) or "none"
-            raise TaskDefinitionError(f"TASKS has no {wanted!r} of Quorate: there are {there}")
+            raise TaskDefinitionError(f"TASKS has no Quorate backend {wanted!r}: there are {there}")
         return known.get(wanted or "default") or next(iter(known.values()), None)
 
     def _gather(self, member: Scheduler) -> None:
@@ -124,16 +124,16 @@ class Project(Scheduler):
         self.task(name, queue=task.queue_name, **options)(function_for(task, final))
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
-        """For all of them, as jobs submit to the cluster in which they run."""
+        """Points all members at these nodes, so that jobs submit to the cluster that runs them."""
         super().use_nodes(nodes)
         clients.use_nodes(nodes)
         for member in self.members:
             member.use_nodes(nodes)
 
 
-def _say_once() -> None:
-    """Unless a project says it otherwise, Django writes to the terminal by itself, with a level of
-    its own, what this program writes there, too."""
+def _avoid_duplicate_logs() -> None:
+    """Removes Django's default console handler, which would duplicate our log lines. A project's
+    own LOGGING is left alone."""
     own = logging.getLogger("django")
     if logging.getLogger().handlers and not settings.LOGGING:
         own.handlers = [each for each in own.handlers if type(each) is not logging.StreamHandler]
@@ -145,8 +145,8 @@ def _backends() -> dict[str, TaskBackend]:
 
 
 def _schedulers() -> Iterator[Scheduler]:
-    """Each that stands in a module of an installed application or of the project itself, also as an
-    application with Celery's names."""
+    """Yields each Scheduler, or Celery-compatible app, in the loaded modules of the project and its
+    installed apps."""
     names = [each.name for each in apps.get_app_configs() if each.name != "quorate.django"]
     names.append(str(settings.SETTINGS_MODULE).partition(".")[0])
     seen: set[int] = set()
@@ -154,7 +154,7 @@ def _schedulers() -> Iterator[Scheduler]:
         if not any(name == each or name.startswith(f"{each}.") for each in names):
             continue
         for value in list(getattr(module, "__dict__", {}).values()):
-            # Lazy objects of Django's would do their work if more than their type were asked for.
+            # Inspect only the type, so that Django's lazy objects are not evaluated.
             is_one = issubclass(type(value), Scheduler) or hasattr(type(value), CARRIER)
             found = scheduler_of(value, name) if is_one else None
             if found is not None and id(found) not in seen:

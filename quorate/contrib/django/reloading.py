@@ -1,4 +1,4 @@
-"""Runs a management command in a child, and anew with each change of the project's code."""
+"""Runs a management command in a child process, and restarts it when the project's code changes."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 from ...cli.children import end_all
 from ...cli.processes.reload import Sources
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 STOP_SECONDS = 15.0  # before a reload
 END_SECONDS = 90_000.0  # after a signal: longer than any default grace period of the worker
 
 
 def run_reloaded(folder: Path) -> int:
-    """This very command with --no-reload, until a signal ends both."""
+    """Runs the current command with --no-reload in a child, until a signal stops both."""
     return asyncio.run(_run([sys.executable, *sys.orig_argv[1:], "--no-reload"], folder))
 
 
@@ -32,23 +32,23 @@ async def _run(command: list[str], folder: Path) -> int:
         await end_all([child], END_SECONDS if changed is None else STOP_SECONDS)
         if changed is None:
             return 0
-        print(f"{changed} has changed: the worker starts anew", file=sys.stderr, flush=True)
+        print(f"{changed} has changed: restarting the worker", file=sys.stderr, flush=True)
 
 
 async def _changed(
     sources: Sources, stop: asyncio.Event, child: asyncio.subprocess.Process
 ) -> str | None:
-    """The next file that does; None if it is to end."""
+    """Waits for a source file to change and returns its path, or None after a stop signal."""
     has_ended = False
     while not stop.is_set():
         with suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_SECONDS):
+            async with asyncio.timeout(POLL_SECONDS):
                 await stop.wait()
             return None
         if changed := await asyncio.to_thread(sources.changed):
             return changed
         if child.returncode is not None and not has_ended:
             has_ended = True
-            told = f"the worker has ended with exit code {child.returncode}"
-            print(f"{told}: it waits for the next change", file=sys.stderr, flush=True)
+            message = f"the worker has ended with exit code {child.returncode}"
+            print(f"{message}: it restarts after the next code change", file=sys.stderr, flush=True)
     return None

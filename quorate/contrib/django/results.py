@@ -1,4 +1,4 @@
-"""A job as Django's result of a task."""
+"""Converts a Quorate job to Django's `TaskResult`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LED_TO = ("direct cause of the following exception:", "another exception occurre
 
 
 def result(task: Any, backend: str, result_id: str, call: Call, **known: Any) -> Any:
-    """TypeError for arguments that JSON has no form for."""
+    """Builds a `TaskResult`. Raises TypeError if an argument is not JSON serialisable."""
     fields: dict[str, Any] = {
         "status": TaskResultStatus.READY,
         "enqueued_at": call.enqueued_at,
@@ -45,8 +45,8 @@ def result(task: Any, backend: str, result_id: str, call: Call, **known: Any) ->
 
 
 async def result_of(client: Client, view: JobView, task: Any, backend: str) -> Any:
-    """Raises TaskResultDoesNotExist for what this backend has not enqueued, and AccessDenied where
-    the key does not see with what a job was called."""
+    """Builds the `TaskResult` of a job. Raises TaskResultDoesNotExist if this backend did not
+    enqueue it, and AccessDenied if the API key may not see payloads."""
     if view.payload is None:
         await client.transport.require_shown(view.id)
     try:
@@ -81,20 +81,21 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
 
 
 async def _errors(client: Client, view: JobView, events: Sequence[TimelineEvent]) -> list[Any]:
-    """One of each attempt that failed, or why there was none."""
+    """Returns one error for each failed attempt, or for the event that ended the job without
+    one."""
     ends = [each for each in events if each.event in ENDS]
     if not ends:
         return []
     try:
         logs = {entry.attempt: entry.text for entry in await client.jobs.logs(view.id)}
-    except AccessDenied:  # the key does not see them
+    except AccessDenied:  # The API key may not see logs.
         logs = {}
     return [_error(each.detail or each.event, logs.get(each.attempt or 0, "")) for each in ends]
 
 
 def _error(detail: str, log: str) -> Any:
-    """`detail` begins with the name of the exception's class, and the log ends with its traceback,
-    which has the path of that."""
+    """Builds a `TaskError`. `detail` starts with the exception's class name, and the traceback at
+    the end of the log has its dotted path."""
     name, _, message = detail.partition(": ")
     path = f"builtins.{name}" if hasattr(builtins, name) else "quorate.errors.JobFailed"
     found = re.findall(rf"^((?:\w+\.)*{re.escape(name)})(?::|$)", log, re.MULTILINE)
@@ -106,7 +107,7 @@ def _error(detail: str, log: str) -> Any:
 
 
 def _traceback(log: str) -> str:
-    """The last one, with those of the exceptions that led to it."""
+    """Returns the last traceback in a log, including its chained exceptions."""
     starts = [found.start() for found in TRACEBACK.finditer(log)]
     if not starts:
         return ""

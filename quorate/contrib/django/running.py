@@ -30,12 +30,12 @@ from .tasks_api import (
 
 logger = logging.getLogger("quorate.worker")
 
-WITHOUT_ARGUMENTS = Call()  # as a schedule may submit it
+WITHOUT_ARGUMENTS = Call()  # For jobs that a schedule submits without a payload.
 
 
 def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> Callable[..., Any]:
-    """What Quorate calls for a job of this task. It belongs to the module `project`, where
-    processes of workers look for it."""
+    """Wraps a Django task as a Quorate task function. Its module is set to `project`, where a
+    worker's child processes look it up."""
 
     def run(call: Call = WITHOUT_ARGUMENTS, *, ctx: Context) -> Any:
         attempt = Attempt(task, call, ctx, non_retryable)
@@ -52,7 +52,7 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
     async def run_async(call: Call = WITHOUT_ARGUMENTS, *, ctx: Context) -> Any:
         parts = (task, call, ctx, non_retryable)
         attempt = await asyncio.to_thread(Attempt, *parts) if ctx.attempt > 1 else Attempt(*parts)
-        # Whoever hears the signals may use the database.
+        # Signal receivers may use the database.
         await sync_to_async(attempt.tell)("task_started")
         try:
             value = normalize_json(await task.func(*attempt.arguments, **attempt.result.kwargs))
@@ -71,7 +71,7 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
 
 
 class Attempt:
-    """One call of the function, and what Django is told of it."""
+    """One execution of a Django task, with its `TaskResult` and its signals."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class Attempt:
         self._is_last = ctx.failures >= ctx.max_retries
 
     def tell(self, name: str) -> None:
-        """Sends a signal. A receiver that fails is logged by Django, and costs no job."""
+        """Sends a Django signal. A receiver's exception is logged, and does not fail the job."""
         backend = task_backends[self.result.backend]
         signal(name).send_robust(type(backend), task_result=self.result)
 
@@ -98,14 +98,14 @@ class Attempt:
         self.tell("task_finished")
 
     def has_failed(self, error: BaseException) -> bool:
-        """Whether this is the end of the task: no other attempt follows, and nobody has stopped
-        it."""
+        """Records an error, and returns whether it is final. An interrupted attempt, or one that
+        will be retried, is not final."""
         if not isinstance(error, (Exception, SystemExit)) or isinstance(error, RetryLater):
             return False
         kind = type(error)
         path = f"{stored_name(kind.__module__)}.{kind.__qualname__}"
-        told = TaskError(exception_class_path=path, traceback=short_traceback(error) + "\n")
-        self.result.errors.append(told)
+        task_error = TaskError(exception_class_path=path, traceback=short_traceback(error) + "\n")
+        self.result.errors.append(task_error)
         is_over = self._is_last or isinstance(error, self._final)
         if is_over:
             self._end(TaskResultStatus.FAILED)
@@ -117,12 +117,12 @@ class Attempt:
 
 
 def _result(task: Any, call: Call, ctx: Context) -> Any:
-    """As it stands now. What became of earlier attempts is asked of the cluster."""
+    """Returns the running task's `TaskResult`. Earlier attempts are fetched from the cluster."""
     if ctx.attempt > 1:
         try:
             return task_backends[call.backend].get_result(ctx.job_id)
         except (QuorateError, TaskResultDoesNotExist) as error:
-            logger.warning("job %s knows nothing of its earlier attempts: %s", ctx.job_id, error)
+            logger.warning("job %s could not load its earlier attempts: %s", ctx.job_id, error)
     now = timezone.now()
     earlier = ctx.attempt - 1 if ctx.attempt <= ATTEMPTS_SKIPPED_MIN else ctx.failures
     return result(

@@ -1,5 +1,5 @@
-"""What Django's tasks are made of: built in from Django 6.0 on, and before that the package
-`django-tasks`, which has the same under other names."""
+"""Imports Django's tasks API from `django.tasks` (Django 6.0 and later), or from its backport
+`django-tasks`, where some names differ."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ PACKAGE = next((name for name in ("django.tasks", "django_tasks") if find_spec(n
 
 
 class _Blank(type):
-    """Has each attribute, as others take apart what they import from here."""
+    """A metaclass whose classes have every attribute, because importers read members of these
+    names."""
 
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
@@ -20,17 +21,17 @@ class _Blank(type):
 
 
 class Nothing(Exception, metaclass=_Blank):
-    """In place of each name where neither is installed: a project may have Celery's tasks or
-    Quorate's only."""
+    """The placeholder for every name if neither package is installed. A project may use only Celery
+    or Quorate tasks."""
 
     @staticmethod
     def all() -> list[Any]:
-        """Of backends."""
+        """Stands in for `task_backends.all()`."""
         return []
 
 
 def _of(module: str, *names: str) -> Any:
-    """The first of these names that the module has."""
+    """Returns the first of `names` that the module has, or the placeholder."""
     if not PACKAGE:
         return Nothing
     found = import_module(f"{PACKAGE}.{module}" if module else PACKAGE)
@@ -55,5 +56,6 @@ normalize_json = (
 
 
 def signal(name: str) -> Any:
-    """`task_enqueued`, `task_started` or `task_finished`. Its module needs the others first."""
+    """Returns the signal `task_enqueued`, `task_started` or `task_finished`. Its module is imported
+    late, because it depends on the others."""
     return _of("signals", name)

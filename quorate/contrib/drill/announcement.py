@@ -1,9 +1,9 @@
-"""How others see that a drill runs, and stop it: a job that nobody runs.
+"""The announcement: a marker job that makes a running drill visible and lets anyone stop it.
 
-It waits in the drill's queue with a tag, so `quorate jobs list --tag quorate-drill` and every page
-that lists jobs shows it, with who began what. Its unique key allows one drill at a time. Cancelling
-it, from anywhere, ends the drill; its expiry ends a drill that was forgotten. What a killed drill
-left is found after that, too: by the dead letter that its announcement becomes, and its schedule.
+No worker runs this job. It waits in the drill's queue, where `quorate jobs list --tag
+quorate-drill` shows who started which drill. Its unique key allows one drill at a time. The drill
+ends when the job is cancelled or expires. The leftovers of a killed drill can still be found later,
+through the expired job's dead letter or the drill's schedule.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from .step import DrillError
 
 TAG = "quorate-drill"
 NAME = "drill.announcement"
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 async def announce(client: Client, drill: str, queue: str, minutes: float) -> str:
-    """The job's id. DrillError when another drill runs."""
+    """Submits the marker job and returns its id. Raises DrillError if another drill is running."""
     payload = {
         "drill": drill,
         "by": f"{_user()}@{socket.gethostname()}",
@@ -46,7 +46,7 @@ async def announce(client: Client, drill: str, queue: str, minutes: float) -> st
         )
     except Conflict as error:
         raise DrillError(
-            f"another drill runs ({error}); end it with: quorate drill abort"
+            f"another drill is running ({error}); end it with: quorate drill abort"
         ) from None
     return handle.id
 
@@ -54,18 +54,18 @@ async def announce(client: Client, drill: str, queue: str, minutes: float) -> st
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container without a name for its user
+    except (KeyError, OSError):  # A container whose user has no name.
         return "unknown"
 
 
 async def standing(client: Client) -> Sequence[JobView]:
-    """The announcements of drills that run."""
+    """Returns the marker jobs of running drills."""
     return (await client.jobs.list(status="pending", name=NAME, tag=TAG)).items
 
 
 async def _forgotten(client: Client) -> set[str]:
-    """The queues of drills that did not clean up and whose announcement has expired or was
-    cancelled. Dead letters may be purged by anybody: the schedule is there all the same."""
+    """Returns the queues of drills that did not clean up and whose marker job has ended. It also
+    checks schedules, because anyone may purge the dead letters."""
     expired = {job.queue for job in (await client.dlq.list(name=NAME, limit=500)).items}
     schedules = client.schedules.iterate()
     return expired | {
@@ -74,12 +74,12 @@ async def _forgotten(client: Client) -> set[str]:
 
 
 async def until_withdrawn(client: Client, job_id: str) -> str:
-    """Returns, with the reason, once the announcement does not stand any more."""
+    """Waits until the marker job has ended, and returns the reason."""
     while True:
         try:
             job = await client.jobs.get(job_id)
-        except Unavailable:  # part of many a drill
-            await asyncio.sleep(LOOK_SECONDS)
+        except Unavailable:  # Expected during many drills.
+            await asyncio.sleep(POLL_SECONDS)
             continue
         except NotFound:
             return "its announcement is gone"
@@ -87,11 +87,11 @@ async def until_withdrawn(client: Client, job_id: str) -> str:
             return "its time is up (--minutes)"
         if job.finished:
             return "its announcement was cancelled"
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def end_all(client: Client) -> dict[str, list[str]]:
-    """Withdraws every announcement and cleans up after drills that were killed; their queues."""
+    """Cancels every marker job and cleans up after killed drills. Returns their queues."""
     queues = []
     for job in await standing(client):
         with contextlib.suppress(Conflict):  # it has ended meanwhile
@@ -100,7 +100,7 @@ async def end_all(client: Client) -> dict[str, list[str]]:
     queues += sorted(await _forgotten(client) - set(queues))
     for queue in queues:
         await clean(client, queue)
-    if queues:  # workers whose drill was killed go on without it
+    if queues:  # The workers of a killed drill may still be running.
         for worker in await client.workers.list():
             if set(worker.queues) <= set(queues):
                 with contextlib.suppress(NotFound):  # it has left by itself

@@ -1,4 +1,4 @@
-"""A backup is taken, read, and made into a node that shows what is in it."""
+"""The backup drill: takes a backup, verifies it and restores it into one local node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .step import Step
 
 
 class BackupDrill(Restoring):
-    """All that was acknowledged before the backup was asked for is in it, as it was."""
+    """Checks that every job acknowledged before the backup is restored unchanged."""
 
     name = "backup"
     summary = "A backup of the live cluster, restored into one node on the drill's machine."
@@ -20,18 +20,18 @@ class BackupDrill(Restoring):
         return (
             Step("baseline", "start two workers on the drill's queue", self.hire),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "note counts and random jobs", self.look),
-            Step("fault", "take a backup; imagine the cluster gone", self.take_and_lose),
-            Step("recovery", "read the file", self.check_file),
+            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("fault", "take a backup, then treat the cluster as lost", self.take_and_lose),
+            Step("recovery", "verify the backup file", self.check_file),
             Step("recovery", "restore it into one local node", self.restore),
             Step("recovery", "start the node", self.start),
             Step("recovery", "start workers there, run a job", self.begin_work),
-            Step("validation", "look at the live jobs again", self.look_again),
+            Step("validation", "read the live jobs again", self.look_again),
             Step("validation", "compare the restored jobs and counts", self.compare_restored),
-            Step("validation", "what was acknowledged is there", self.check_acknowledged),
-            Step("validation", "the live cluster is as it was", self.compare),
+            Step("validation", "check that no acknowledged job is lost", self.check_acknowledged),
+            Step("validation", "check that the live cluster is unchanged", self.compare),
             Step("validation", "run the test jobs in the restored cluster", self.test_restored),
-            Step("failback", "end the restored node", self.give_up),
+            Step("failback", "stop the restored node", self.give_up),
         )
 
     async def take_and_lose(self) -> str | None:

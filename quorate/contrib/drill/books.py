@@ -1,7 +1,7 @@
-"""Whether a restored cluster has as many jobs as it must, whatever the live one did meanwhile.
+"""Checks the job counts of a restored cluster, regardless of what the live one did meanwhile.
 
-How many jobs came and ended since the cluster began is part of the state that a backup holds. So
-the restored cluster is held against its own books, and no count against one of another moment.
+A backup includes the totals of submitted and ended jobs. The restored cluster is compared with its
+own totals, so counts from different times are never compared.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ from .jobs import Counts
 
 
 def judged(before: Counts, later: Counts, restored: Counts) -> list[Criterion]:
-    """`before` and `later`: the live cluster before and after the moment that was restored."""
-    # No job is ever astray; a cluster whose books were off before keeps that difference.
+    """Returns the criteria for live jobs and dead letters. `before` and `later` are the live
+    cluster's counts before and after the restore point."""
+    # `astray` should be 0. If the totals were already off, the restored ones are off by as much.
     live = restored.unended - before.astray
     dead = restored.buried
     return [
         criteria.between("live jobs of the cluster, restored", live, live, restored.present),
-        # Of those that somebody purged between the two looks, any number may still be there.
+        # Dead letters purged between the two readings may or may not be in the backup.
         criteria.between(
             "dead letters of the cluster, restored",
             dead - later.purged,

@@ -1,4 +1,4 @@
-"""All drills by the name of their command."""
+"""Maps the name of each drill command to its script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Takes away whatever a drill has put into a cluster: everything of its queue."""
+"""Removes everything that a drill has put into its queue."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ from ...clients.client import Client
 from ...errors import NotFound
 
 PAGE = 500
-# Enough for half a million dead letters: those of a large drill whose jobs expired. Bounded, for
-# something may go on submitting.
+# Enough for half a million dead letters, from a large drill whose jobs expired. It is bounded
+# because something may keep submitting.
 ROUNDS_MAX = 1_000
 
 
 async def clean(client: Client, queue: str) -> list[str]:
-    """Cancels the jobs of `queue`, purges its dead letters, deletes the schedule of its name;
-    returns what is left all the same, one sentence each. What has ended stays in the history, as
-    long as history is kept."""
+    """Cancels the jobs of `queue`, purges its dead letters and deletes the schedule of the same
+    name. Returns a description of each leftover. Finished jobs stay in the history."""
     with contextlib.suppress(NotFound):
         await client.schedules.delete(queue)
     for _ in range(ROUNDS_MAX):

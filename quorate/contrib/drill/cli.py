@@ -1,4 +1,4 @@
-"""`quorate drill`: rehearsals of a failure on a running cluster, with a verdict."""
+"""The command line of `quorate drill`."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from .report import Report
     from .scene import Options
 
-RETRY_SECONDS = 130.0  # a drill outlives what it rehearses
+RETRY_SECONDS = 130.0  # The client must outlast the failure that is rehearsed.
 DRILLS = (
-    ("failover", "hand leadership over (or kill the leader) under light load"),
+    ("failover", "transfer leadership, or kill the leader, under light load"),
     ("worker-loss", "kill one of the drill's own workers while it runs jobs"),
-    ("backup", "take a backup, restore it into one local node, compare"),
-    ("dr", "restore a backup into a cluster of three local nodes, run jobs there"),
+    ("backup", "take a backup, restore it into one local node, and compare the jobs"),
+    ("dr", "disaster recovery: restore a backup into three local nodes, and run jobs there"),
 )
 RESTORING = ("backup", "dr")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the commands."""
+    """Adds the subcommands to the parser."""
     for name, text in DRILLS:
         parser = leaf(verbs, name, run_drill, text)
         parser.set_defaults(drill=name)
@@ -39,7 +39,7 @@ def add(verbs: Commands) -> None:
             _failover(parser)
         if name in RESTORING:
             _restoring(parser, name)
-    ask(verbs, "abort", run_abort, "end the drill that runs, and take away what one has left")
+    ask(verbs, "abort", run_abort, "stop the running drill, and clean up after any killed drill")
 
 
 def _common(parser: argparse.ArgumentParser) -> None:
@@ -61,14 +61,14 @@ def _common(parser: argparse.ArgumentParser) -> None:
         scope="drill",
         type=float,
         default=60.0,
-        help="the longest time the drill may take; then it aborts itself (60)",
+        help="abort the drill after this many minutes (60)",
     )
     option(
         parser,
         "--rto-seconds",
         scope="drill",
         type=seconds,
-        help="the goal for the recovery time (120; dr: 900)",
+        help="the recovery time objective (120; dr: 900)",
     )
 
 
@@ -77,14 +77,19 @@ def _failover(parser: argparse.ArgumentParser) -> None:
         parser,
         "--kill-command",
         scope="drill",
-        help="kills the leader, in place of a hand-over; gets its id and HTTP address as arguments",
+        help=(
+            "a command that kills the leader, instead of a leadership transfer; it receives "
+            "the leader's id and HTTP address as arguments"
+        ),
     )
     option(
         parser,
         "--start-command",
         scope="drill",
-        help="starts that node again, with the same arguments, perhaps several times; without it "
-        "something else must",
+        help=(
+            "a command that restarts the killed node; it receives the same arguments and may "
+            "be called several times. If omitted, something else must restart the node"
+        ),
     )
 
 
@@ -94,66 +99,72 @@ def _restoring(parser: argparse.ArgumentParser, name: str) -> None:
         "--history",
         scope="drill",
         action="store_true",
-        help="finished jobs are in the backup and compared, too",
+        help="also back up and compare finished jobs",
     )
     if name == "dr":
         option(
             parser,
             "--kept-log",
             scope="drill",
-            help="the cluster's folder under backup_folder: its newest backup and its log are used",
+            help=(
+                "the cluster's folder under backup_folder; restore from its newest backup "
+                "and archived log"
+            ),
         )
         option(
             parser,
             "--rpo-seconds",
             scope="drill",
             type=seconds,
-            help="the goal for the work that is lost (5 with --kept-log, else the backup's age)",
+            help=(
+                "the recovery point objective: how much work may be lost (5 with --kept-log, "
+                "else the backup's age)"
+            ),
         )
 
 
 def run_drill(args: argparse.Namespace) -> int:
-    """quorate drill failover|worker-loss|backup|dr; 0 only when it passed."""
+    """Runs a drill and prints its report. Returns 0 only if it passed."""
     from .report import PASS, markdown, write
 
     options = _options(args)
     folder = Path(args.report) if args.report else None
     if folder is not None:
-        folder.mkdir(parents=True, exist_ok=True)  # before anything is done for nothing
-    report = with_client(_patient(args), lambda client: _run(client, args.drill, options))
-    is_told = True
+        folder.mkdir(parents=True, exist_ok=True)  # Fail before the drill starts.
+    report = with_client(_with_long_retries(args), lambda client: _run(client, args.drill, options))
+    is_saved = True
     if folder is not None:
         try:
             page, _ = write(report, folder)
             _say(f"report: {page}")
-        except OSError as error:  # it is still shown
-            is_told = False
+        except OSError as error:  # The report is still printed.
+            is_saved = False
             _say(f"the report could not be written: {error}")
     try:
         print_json(report) if wants_json(args) else print(markdown(report))
         sys.stdout.flush()
-    except OSError:  # nobody reads it any more; the exit code is the verdict all the same
-        _forget(sys.stdout)
-    return 0 if report.verdict == PASS and is_told else 1
+    except OSError:  # stdout is closed, but the exit code still gives the verdict.
+        _discard_output(sys.stdout)
+    return 0 if report.verdict == PASS and is_saved else 1
 
 
-def _patient(args: argparse.Namespace) -> argparse.Namespace:
-    """A client that gives up before the failure is over would end the drill."""
+def _with_long_retries(args: argparse.Namespace) -> argparse.Namespace:
+    """Sets a default retry time long enough for the client to outlast the failure."""
     if getattr(args, "retry_seconds", None) is None:
         args.retry_seconds = max(RETRY_SECONDS, (args.rto_seconds or 0.0) + 10.0)
     return args
 
 
 def _say(text: str) -> None:
-    """A lost terminal or a closed pipe must not keep a drill from putting things back."""
+    """Prints progress on stderr. A closed terminal or pipe must not prevent the cleanup."""
     try:
         print(text, file=sys.stderr, flush=True)
     except OSError:
-        _forget(sys.stderr)
+        _discard_output(sys.stderr)
 
 
-def _forget(stream: TextIO) -> None:
-    """What is still to be written goes nowhere, else Python would complain at its end."""
+def _discard_output(stream: TextIO) -> None:
+    """Redirects a broken stream to /dev/null, so that Python's final flush does not fail."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
@@ -178,7 +189,8 @@ def _options(args: argparse.Namespace) -> Options:
 
 
 def _program(name: str, line: str) -> Sequence[str]:
-    """Read before the leader is killed: after that it would be too late to complain."""
+    """Parses a command option now, because an error after the leader is killed would be too
+    late."""
     from .command import parse
     from .step import DrillError
 
@@ -189,7 +201,7 @@ def _program(name: str, line: str) -> Sequence[str]:
 
 
 def _kept_log(folder: str) -> Path:
-    """Looked at before the cluster is given any work."""
+    """Validates --kept-log before the drill submits any work."""
     from .region import newest_backup
     from .step import DrillError
 
@@ -211,7 +223,7 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
     def began(scene: Scene) -> None:
         ends = [signal.SIGINT, signal.SIGTERM]
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup: it is to go on
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # Keep running under nohup.
             ends.append(signal.SIGHUP)
         for number in ends:
             loop.add_signal_handler(number, scene.abort, f"signal {number.name}")
@@ -220,10 +232,10 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
 
 async def run_abort(client: Client, args: argparse.Namespace) -> Shown:
-    """quorate drill abort"""
+    """Runs `quorate drill abort`."""
     from .announcement import end_all
 
     ended = await end_all(client)
     return done(
-        f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill runs", ended
+        f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill is running", ended
     )

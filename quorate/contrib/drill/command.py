@@ -1,8 +1,7 @@
-"""The operator's own commands, by which a drill kills the leader and starts it again.
+"""Runs the operator's commands that kill and restart the leader.
 
-A node's life hangs on them, so they do not end with the drill or with its terminal: Ctrl-C and a
-lost connection are for the drill alone, and nobody's closed pipe stops them, for what they say goes
-into a file.
+A node depends on these commands, so they must outlive the drill and its terminal. They ignore
+SIGINT and SIGHUP, and write to a file instead of a pipe that could close.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from pathlib import Path
 from .step import DrillError
 
 LIFE_SECONDS = 120.0
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 SHIELDED = ("/bin/sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 
 
 def parse(line: str) -> tuple[str, ...]:
-    """The program and its arguments. DrillError if there is none that could be run."""
+    """Splits a command line. Raises DrillError unless it names an executable program."""
     try:
         words = tuple(shlex.split(line))
     except ValueError as error:
@@ -34,11 +33,11 @@ def parse(line: str) -> tuple[str, ...]:
 
 
 class Command:
-    """One that runs. No asyncio process: that would be killed when the drill forgets it, and a
-    start command that does not return may be the node itself."""
+    """A running operator command. It is not an asyncio subprocess, which would be killed when it is
+    garbage collected: a start command that never returns may be the node itself."""
 
     def __init__(self, words: Sequence[str], log: Path) -> None:
-        """Starts it; it has `LIFE_SECONDS`. Raises OSError."""
+        """Starts the command, with a timeout of `LIFE_SECONDS`. Raises OSError."""
         self._text = shlex.join(words)
         self._log = log
         self._seconds = LIFE_SECONDS
@@ -49,17 +48,18 @@ class Command:
             )
 
     async def done(self) -> str:
-        """What was run, once it has ended well. DrillError if it has not, or not in time."""
+        """Waits for the command and returns its text. Raises DrillError if it fails or times
+        out."""
         while (code := self._process.poll()) is None:
             if time.monotonic() > self._give_up_at:
                 raise DrillError(f"{self._text!r} did not end within {self._seconds:g} s")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         if code:
-            said = self._log.read_text(errors="replace").strip().splitlines()[-1:]
-            raise DrillError(": ".join([f"{self._text!r} ended with exit code {code}", *said]))
+            last_line = self._log.read_text(errors="replace").strip().splitlines()[-1:]
+            raise DrillError(": ".join([f"{self._text!r} ended with exit code {code}", *last_line]))
         return self._text
 
     def end(self) -> None:
-        """By force, if it still runs: what it has not done by now it must not do any more."""
+        """Kills the command if it is still running, so that it cannot take effect later."""
         self._process.kill()
         self._process.wait()

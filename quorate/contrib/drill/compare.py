@@ -1,6 +1,5 @@
-"""Two looks at the same jobs, field by field. Works on the JSON that the API answers, so that a
-field which a later release adds is compared without anybody thinking of it.
-"""
+"""Compares two readings of the same jobs, field by field. It works on the API's JSON, so fields
+that later releases add are compared automatically."""
 
 from __future__ import annotations
 
@@ -13,12 +12,12 @@ from ...clients.views import FINISHED
 Job = Mapping[str, Any]
 Jobs = Mapping[str, Job]
 
-# Where a job stands: of another's job, which goes on during a drill, these may have changed.
+# Fields that may change when a user's job makes progress during the drill.
 MOVING = frozenset(
     {"status", "reason", "attempt", "failures", "scheduled_at", "next_run", "started_at",
      "finished_at", "worker_id", "error_message", "error_type", "output", "progress"}
 )  # fmt: skip
-# Follows from the time of asking and from the workers that are there, not from the job.
+# Fields that depend on the time of the request and on the available workers.
 PASSING = frozenset({"reason", "next_run", "progress"})
 
 
@@ -27,18 +26,20 @@ def by_status(jobs: Iterable[Job]) -> dict[str, int]:
 
 
 def unchanged(before: Jobs, after: Jobs) -> list[str]:
-    """Of jobs that nobody may have touched: one sentence per field that differs or job missing."""
+    """Compares jobs that must not have changed. Returns one line per different field or missing
+    job."""
     return _each(before, after, lambda a, b: _fields(a, b, PASSING))
 
 
 def moved_on(before: Jobs, after: Jobs) -> list[str]:
-    """Of anybody's jobs: what had ended is as it was, what had not may only have gone on."""
+    """Compares users' jobs. Finished ones must be unchanged, and others may only have
+    progressed."""
     return _each(before, after, _went_on)
 
 
 def but_ended(first: Jobs, second: Jobs, restored: Jobs) -> dict[str, Job]:
-    """`first` without the jobs that are not restored and have ended in `second`: they may have
-    ended before the backup was taken, and then only its history would have them."""
+    """Returns `first` without the jobs that are missing from `restored` and finished in `second`.
+    They may have ended before the backup, in which case only the history has them."""
     return {
         i: job
         for i, job in first.items()
@@ -47,8 +48,8 @@ def but_ended(first: Jobs, second: Jobs, restored: Jobs) -> dict[str, Job]:
 
 
 def brought_back(first: Jobs, second: Jobs, restored: Jobs) -> list[str]:
-    """Of jobs seen before (`first`) and after (`second`) a backup was taken: in the restored
-    cluster they are the same, but that what ran has used up its attempt."""
+    """Compares restored jobs with readings from before (`first`) and after (`second`) the backup.
+    They must match, except that running jobs have lost their attempt."""
     still = {i: job for i, job in first.items() if second.get(i) == job}
     running = {i: job for i, job in still.items() if job["status"] == "running"}
     quiet = {i: job for i, job in still.items() if i not in running}
@@ -96,8 +97,8 @@ def _went_on(a: Job, b: Job) -> list[str]:
 
 
 def _given_up(a: Job, b: Job) -> list[str]:
-    """A job that ran on a worker of the lost cluster; perhaps it runs again already, with a number
-    that the lost cluster cannot have given."""
+    """Checks a job that was running in the lost cluster. It must have one more failure, and if it
+    has started again, a higher attempt number."""
     found = _fields(a, b, MOVING)
     has_begun = b["status"] in ("running", "completed")
     is_next = b["attempt"] > a["attempt"] if has_begun else b["attempt"] == a["attempt"]

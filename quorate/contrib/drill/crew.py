@@ -1,4 +1,4 @@
-"""A drill's own workers: processes on this machine that serve its queue and nothing else."""
+"""The drill's worker pool: local processes that serve only the drill's queue."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from .step import DrillError
 
 SLOTS = 16
 REGISTER_SECONDS = 60.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 STOP_SECONDS = 10.0
 
 
 def environment(**more: str) -> Mapping[str, str]:
-    """Ours, without what was set for this command or for a node of this machine."""
+    """Returns our environment without the QUORATE_ variables, plus `more`."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
     return {**kept, "PYTHONUNBUFFERED": "1", **more}
 
 
 class Crew:
-    """Workers of one queue. Files in `folder`."""
+    """The worker processes of one queue. Their logs and journal are in `folder`."""
 
     def __init__(self, folder: Path, nodes: Sequence[str], queue: str) -> None:
         self._journal = folder / "journal"
@@ -36,7 +36,8 @@ class Crew:
         self.workers: list[Child] = []
 
     async def hire(self, count: int) -> None:
-        """Starts workers and waits until they serve. DrillError if one does not."""
+        """Starts workers and waits until they are serving. Raises DrillError if one fails to
+        start."""
         began = [await self._start(len(self.workers) + 1) for _ in range(count)]
         await asyncio.gather(*map(self._until_serving, began))
 
@@ -45,13 +46,13 @@ class Crew:
         argv = [sys.executable, "-m", "quorate", "worker", "quorate.contrib.drill.tasks:app"]
         argv += ["--queues", self._queue, "--name", name]
         argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
-        # Addresses may hold a password, and a list of processes shows arguments to all.
+        # Addresses may contain a password, and arguments are visible in the process list.
         env = environment(
             **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
         )
         worker = Child(name, argv, self._folder, env)
         await worker.start()
-        self.workers.append(worker)  # at once: an abort may come before the next one has begun
+        self.workers.append(worker)  # Record it now: an abort may come at the next await.
         return worker
 
     async def _until_serving(self, worker: Child) -> None:
@@ -60,17 +61,17 @@ class Crew:
         while " serves http" not in worker.log_text():
             if not worker.is_running or loop.time() > give_up_at:
                 raise DrillError(f"a worker of the drill did not start: {worker.last_words()}")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def runs(self) -> list[Run]:
-        """What the workers have done, in the order in which they began it."""
+        """Returns the executions recorded in the journal, in start order."""
         return journal.read(self._journal)
 
     def running_on(self, worker: Child) -> set[str]:
-        """The jobs that a worker has begun and not ended."""
+        """Returns the ids of the jobs that the worker has started and not finished."""
         name = journal.worker_of(worker.pid)
         return {run.job_id for run in self.runs() if run.worker == name and run.ended_s is None}
 
     async def stop(self) -> None:
-        """Ends all of them, by force those that do not go."""
+        """Stops all workers, and kills those that do not exit in time."""
         await stop_all(self.workers, STOP_SECONDS)

@@ -1,7 +1,5 @@
-"""What a drill is judged by: each criterion says what was wanted, what was found, and the verdict.
-
-Pure functions of numbers and of what `compare` found; a test reads like a bad day.
-"""
+"""The pass criteria of drills. Each function is pure, and returns a `Criterion` with the expected
+value, the observed value and the verdict."""
 
 from __future__ import annotations
 
@@ -11,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-SHOWN_MAX = 3  # differences that are quoted; the count says how many there are
+SHOWN_MAX = 3  # How many differences are quoted.
 
 
 class Criterion(msgspec.Struct, frozen=True):
-    """One line of the verdict."""
+    """One check in the drill's report."""
 
     name: str
     wanted: str
@@ -24,18 +22,18 @@ class Criterion(msgspec.Struct, frozen=True):
 
 
 def same_counts(name: str, before: Mapping[str, int], after: Mapping[str, int]) -> Criterion:
-    """As many jobs of every status as before."""
+    """Passes if every status has as many jobs as before."""
     return Criterion(name, counts_text(before), counts_text(after), _full(before) == _full(after))
 
 
 def between(name: str, lowest: int, highest: int, found: int) -> Criterion:
-    """A number that may be off by what nobody can know; by nothing where both bounds are one."""
+    """Passes if `found` is within the bounds, inclusive."""
     wanted = str(lowest) if lowest == highest else f"{lowest} to {highest}"
     return Criterion(name, wanted, str(found), lowest <= found <= highest)
 
 
 def at_least(name: str, lowest: int, found: int) -> Criterion:
-    """A number that has only grown since it was looked at."""
+    """Passes if `found` is at least `lowest`."""
     return Criterion(name, f"at least {lowest}", str(found), found >= lowest)
 
 
@@ -48,7 +46,7 @@ def _full(counts: Mapping[str, int]) -> dict[str, int]:
 
 
 def no_differences(name: str, compared: int, differences: Sequence[str]) -> Criterion:
-    """Every job that was compared is as it was."""
+    """Passes if none of the compared jobs differs."""
     found = f"{len(differences)} of {compared} differ" if differences else f"{compared} equal"
     if differences:
         found += ": " + "; ".join(differences[:SHOWN_MAX])
@@ -56,7 +54,7 @@ def no_differences(name: str, compared: int, differences: Sequence[str]) -> Crit
 
 
 def succeeded(name: str, submitted: int, statuses: Mapping[str, int], share: float) -> Criterion:
-    """More than `share` of the test jobs completed."""
+    """Passes if more than `share` of the test jobs completed."""
     done = statuses.get("completed", 0)
     rate = done / submitted if submitted else 0.0
     found = f"{done} of {submitted} ({rate:.2%}): {counts_text(statuses)}"
@@ -66,7 +64,7 @@ def succeeded(name: str, submitted: int, statuses: Mapping[str, int], share: flo
 def within(
     name: str, found: float | None, goal: float, why_none: str = "not in that time"
 ) -> Criterion:
-    """A time in seconds that must stay below its goal."""
+    """Passes if a duration in seconds was measured and is below its goal."""
     text = why_none if found is None else seconds_text(found)
     return Criterion(
         name, f"less than {seconds_text(goal)}", text, found is not None and found < goal
@@ -80,7 +78,7 @@ def seconds_text(seconds: float) -> str:
 
 
 def nothing_lost(name: str, acknowledged: Collection[str], known: Collection[str]) -> Criterion:
-    """Every job that was acknowledged is there."""
+    """Passes if every acknowledged job is known to the cluster."""
     there = set(known)
     missing = [job_id for job_id in acknowledged if job_id not in there]
     found = f"{len(missing)} of {len(acknowledged)} missing"
@@ -90,7 +88,8 @@ def nothing_lost(name: str, acknowledged: Collection[str], known: Collection[str
 
 
 def no_holes(name: str, acknowledged: Sequence[str], known: Collection[str]) -> Criterion:
-    """What is missing came after all that is there: nothing was lost out of the middle."""
+    """Passes if the missing jobs are a suffix of the acknowledged ones, with no gap in the
+    middle."""
     there = set(known)
     first_lost = next((i for i, job_id in enumerate(acknowledged) if job_id not in there), None)
     late = [] if first_lost is None else [j for j in acknowledged[first_lost:] if j in there]
@@ -101,10 +100,8 @@ def no_holes(name: str, acknowledged: Sequence[str], known: Collection[str]) -> 
 def ended_once(
     name: str, stories: Mapping[str, Sequence[Mapping[str, Any]]], *, restored: bool = False
 ) -> Criterion:
-    """Every job ended exactly once, and its attempts are counted without a gap; but for one leap
-    where a cluster was restored.
-
-    `stories`: the timelines by job."""
+    """Passes if every job ended exactly once and its attempt numbers are consecutive. A restored
+    cluster may have one jump. `stories` maps job ids to their timelines."""
     leaps = int(restored)
     faults = [fault for job, events in stories.items() for fault in _faults(job, events, leaps)]
     found = "; ".join(faults[:SHOWN_MAX]) if faults else f"{len(stories)} did"
@@ -128,5 +125,5 @@ ENDS = frozenset({"completed", "cancelled", "skipped", "dead_letter"})
 
 
 def holds(name: str, wanted: object, found: object) -> Criterion:
-    """Two things that must be the same."""
+    """Passes if the two values are equal."""
     return Criterion(name, str(wanted), str(found), wanted == found)

@@ -1,4 +1,5 @@
-"""The region is lost: its backup, perhaps with the kept log, becomes a cluster elsewhere."""
+"""The disaster recovery drill: builds a new cluster from a backup and, optionally, the archived
+log."""
 
 from __future__ import annotations
 
@@ -15,20 +16,22 @@ from .scene import Scene
 from .step import Step
 
 LOAD_SECONDS = 5.0
-KEPT_LOG_GOAL_SECONDS = 5.0  # it is written once a second
+KEPT_LOG_GOAL_SECONDS = 5.0  # The log is archived once a second.
 
 
 class DisasterRecovery(Restoring):
-    """What is lost came after the recovery point, and nothing out of the middle."""
+    """Checks that only jobs submitted after the recovery point are lost."""
 
     name = "dr"
-    summary = "The live cluster is taken for lost; three local nodes go on from its backup."
+    summary = (
+        "The live cluster is treated as lost, and three local nodes take over from its backup."
+    )
     rto_goal_seconds = 900.0
     nodes = 3
 
     def __init__(self, scene: Scene) -> None:
         super().__init__(scene)
-        # Jobs that are still pending at the end: what has ended is in no backup without history.
+        # Delayed, so that the jobs stay pending: a backup without history has no finished jobs.
         self.load = Load(self.client, scene.queue, delay=timedelta(minutes=scene.options.minutes))
 
     def steps(self) -> Sequence[Step]:
@@ -36,19 +39,19 @@ class DisasterRecovery(Restoring):
         return (
             Step("baseline", "start two workers on the drill's queue", self.hire),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "note counts and random jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.look),
             *(own_backup if self.kept is None else ()),
-            Step("baseline", "go on submitting", self.go_on),
-            Step("fault", "take the live cluster for lost", self.lose),
+            Step("baseline", "keep submitting jobs", self.go_on),
+            Step("fault", "treat the live cluster as lost", self.lose),
             Step("recovery", "restore three local nodes", self.restore),
             Step("recovery", "start them", self.start),
             Step("recovery", "start workers there, run a job", self.begin_work),
-            Step("validation", "look at the live jobs again", self.look_again),
+            Step("validation", "read the live jobs again", self.look_again),
             Step("validation", "compare the restored jobs and counts", self.compare_restored),
-            Step("validation", "what was acknowledged is there", self.check_acknowledged),
-            Step("validation", "the live cluster is as it was", self.compare),
+            Step("validation", "check which acknowledged jobs are lost", self.check_acknowledged),
+            Step("validation", "check that the live cluster is unchanged", self.compare),
             Step("validation", "run the test jobs in the restored cluster", self.test_restored),
-            Step("failback", "end the restored cluster", self.give_up),
+            Step("failback", "stop the restored cluster", self.give_up),
         )
 
     async def leave(self) -> None:
@@ -61,8 +64,9 @@ class DisasterRecovery(Restoring):
         return None
 
     async def lose(self) -> str | None:
-        """Nothing is done to it: the drill only stops using it. It is lost once the kept log stands
-        still, for that is no part of a recovery, and nothing that is accepted later counts."""
+        """Simulates the loss without touching the live cluster. The loss is timed after the
+        archived log is frozen, because freezing is not part of a recovery. Jobs accepted later do
+        not count."""
         if self.kept is not None:
             frozen = self.scene.folder / "kept"
             await asyncio.to_thread(freeze, self.kept, frozen)
@@ -73,7 +77,7 @@ class DisasterRecovery(Restoring):
 
     @property
     def accepted(self) -> list[Ack]:
-        """What users were told before the loss."""
+        """The submissions that were acknowledged before the loss."""
         return [ack for ack in self.load.acks if ack.at <= self.lost_at]
 
     async def check_acknowledged(self) -> str | None:
@@ -92,8 +96,9 @@ class DisasterRecovery(Restoring):
     def _rpo_goal(self) -> float:
         if self.kept is None:
             self.scene.report.notes.append(
-                "Without --kept-log the recovery point is the backup that the drill took: in "
-                "earnest everything since the newest backup is lost (backup_every_seconds)."
+                "Without --kept-log the recovery point is the backup that the drill "
+                "took. In a real disaster, everything since the newest backup is lost "
+                "(backup_every_seconds)."
             )
         asked = self.scene.options.rpo_seconds
         if asked is not None:

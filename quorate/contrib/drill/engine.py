@@ -1,6 +1,7 @@
-"""Runs a drill's steps in order, ends it early when it is told to, and takes away what it made.
+"""Runs a drill's steps in order, handles aborts, and cleans up.
 
-Whatever happens, the failback steps and the cleaning are done; a step that fails skips the others.
+After a failed or aborted step, the remaining steps are skipped. The failback steps and the cleanup
+always run.
 """
 
 from __future__ import annotations
@@ -33,21 +34,21 @@ async def run(
     kind: type[Script], client: Client, options: Options, say: Say,
     began: Callable[[Scene], None] = lambda scene: None,
 ) -> Report:  # fmt: skip
-    """The drill's report. `began` gets the scene, to abort it. Raises QuorateError when it could
-    not even begin: then nothing was done."""
+    """Runs a drill and returns its report. `began` receives the scene, with which it can abort.
+    Raises QuorateError if the drill could not start, in which case nothing was changed."""
     queue = f"drill-{secrets.token_hex(4)}"
     report = Report(drill=kind.name, id=queue, summary=kind.summary, began=_now())
     with tempfile.TemporaryDirectory(prefix=f"quorate-{queue}-") as folder:
         scene = Scene(client, options, queue, Path(folder), report, say)
         began(scene)
         await scene.find_nodes()
-        script = kind(scene)  # first: a drill that cannot even be made must not be announced
+        script = kind(scene)  # Create it first, so that a failure leaves no announcement.
         scene.announcement = await announce(client, kind.name, queue, options.minutes)
         say(f"drill {kind.name}: queue {queue}; to end it early: Ctrl-C or quorate drill abort")
         watch = asyncio.create_task(until_withdrawn(client, scene.announcement))
         watch.add_done_callback(partial(_withdrawn, scene))
         try:
-            await _play(scene, script.steps())
+            await _run_steps(scene, script.steps())
         finally:
             watch.cancel()
             try:
@@ -70,7 +71,7 @@ def _withdrawn(scene: Scene, watch: asyncio.Task[str]) -> None:
     scene.abort(watch.result() if error is None else f"the cluster cannot be watched: {error}")
 
 
-async def _play(scene: Scene, steps: Sequence[Step]) -> None:
+async def _run_steps(scene: Scene, steps: Sequence[Step]) -> None:
     stopped = False
     for step in steps:
         if stopped and step.phase != "failback":
@@ -87,10 +88,10 @@ async def _play(scene: Scene, steps: Sequence[Step]) -> None:
 
 
 async def _step(scene: Scene, step: Step) -> StepRecord:
-    """Failback goes on while the drill is being aborted: it puts things back. Errors that nobody
-    thought of are told like any other, for the same reason."""
+    """Runs one step and records its outcome. An abort does not interrupt failback, and unexpected
+    exceptions are recorded instead of raised, so that the cluster is always put back."""
     can_abort = step.phase != "failback"
-    if can_abort and scene.abort_reason.done():  # not even begun: its first act may be the fault
+    if can_abort and scene.abort_reason.done():  # Do not start: it may inject the fault.
         return StepRecord(step.phase, step.text, "aborted", 0.0, scene.abort_reason.result())
     began = time.monotonic()
     work = asyncio.ensure_future(step.run())
@@ -122,7 +123,7 @@ def _reason_of(scene: Scene, error: BaseException) -> str:
 
 
 async def _clean(scene: Scene) -> None:
-    """The end of every drill, also of one that failed."""
+    """Stops the workers and empties the drill's queue, whatever the outcome was."""
     await scene.crew.stop()
     try:
         left = await clean(scene.client, scene.queue)

@@ -1,4 +1,4 @@
-"""The leader goes: handed over on request, or killed by the operator's own tooling."""
+"""The failover drill: transfers leadership, or kills the leader with the operator's command."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from .scene import Scene
 from .script import Script
 from .step import DrillError, Step
 
-WATCH_SECONDS = 5.0  # of quiet before, and after
-BACK_SECONDS = 120.0  # for a killed node to be back and to lead again
-AGAIN_SECONDS = 10.0  # until it is started once more
-LOOK_SECONDS = 0.05
+WATCH_SECONDS = 5.0  # Observation time before and after the fault.
+BACK_SECONDS = 120.0  # For a killed node to return and lead again.
+RESTART_SECONDS = 10.0  # Until the start command is repeated.
+POLL_SECONDS = 0.05
 
 
 class Failover(Script):
-    """What was acknowledged is there, what ran goes on, and the gap is short."""
+    """Checks that no acknowledged job is lost, running jobs continue, and the outage is short."""
 
     name = "failover"
     summary = "The leader hands over (or is killed) under 20 submissions a second."
@@ -33,7 +33,7 @@ class Failover(Script):
     def __init__(self, scene: Scene) -> None:
         super().__init__(scene)
         self.load = Load(self.client, scene.queue)
-        self.leader = ("", "")  # id and HTTP address, before
+        self.leader = ("", "")  # Id and HTTP address of the original leader.
         self.fault_at = 0.0
         self.killing: Command | None = None
 
@@ -43,15 +43,15 @@ class Failover(Script):
         return (
             Step("baseline", "start two workers on the drill's queue", self.hire),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "note counts and random jobs", self.look),
-            Step("baseline", "light load, no fault", self.begin_load),
+            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "run light load without a fault", self.begin_load),
             Step("fault", fault, self.kill if kill else self.hand_over),
             Step("recovery", "wait for another leader and for submissions", self.wait),
-            Step("validation", "gaps, and what was acknowledged", self.check_load),
+            Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
             Step("validation", "compare jobs and counts", self.compare),
             Step("validation", "let the running jobs end", self.let_end),
             Step("validation", "run the test jobs", self.run_test_jobs),
-            Step("failback", "leadership back to where it was", self.fail_back),
+            Step("failback", "return leadership to the original leader", self.fail_back),
         )
 
     async def leave(self) -> None:
@@ -66,7 +66,7 @@ class Failover(Script):
         return f"{len(acks)} accepted, longest gap {criteria.seconds_text(gap)}"
 
     async def _note_leader(self) -> dict[str, Any]:
-        """At the last moment: one that has changed since would make the fault another one."""
+        """Records the leader just before the fault, so that the fault hits the current leader."""
         view = await self.client.cluster(consistency="leader")
         self.leader = (view["leader_id"], view["leader"])
         self.scene.report.notes.append(f"The leader was {self.leader[0]}.")
@@ -93,7 +93,7 @@ class Failover(Script):
         while (now := await self._leader_now()) in ("", self.leader[0]):
             if time.monotonic() > give_up_at:
                 raise DrillError(f"no other leader within {self.rto_goal:g} s")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         found_at = time.monotonic()
         async with asyncio.timeout(self.rto_goal):
             await self.load.until_ack_after(found_at)
@@ -130,31 +130,31 @@ class Failover(Script):
 
     async def fail_back(self) -> str | None:
         if not self.fault_at:
-            return "it never left"
+            return "leadership was never moved"
         if self.killing is not None:
-            # An aborted one may do its work after all, so it comes to its end first.
-            with suppress(DrillError, OSError):  # the fault's step has told it
+            # After an abort, the kill command may still take effect, so wait for it.
+            with suppress(DrillError, OSError):  # The fault step has reported it.
                 await self.killing.done()
             self.killing.end()
         leader, give_up_at = self.leader[0], 0.0
         while True:
             detail, problem = await self._start_again()
             give_up_at = give_up_at or time.monotonic() + BACK_SECONDS
-            now, told = await self._bring_back(leader)
+            now, obstacle = await self._bring_back(leader)
             if now == leader and self.killing is not None:
-                await asyncio.sleep(WATCH_SECONDS)  # one that was told to end leads until it does
+                await asyncio.sleep(WATCH_SECONDS)  # A dying node leads until it exits.
                 now = await self._leader_now("leader")
             if now == leader or time.monotonic() > give_up_at:
                 break
         self.scene.judge(criteria.holds("leader after failback", leader, now))
         if problem is not None:
             raise problem
-        return detail if now == leader else told
+        return detail if now == leader else obstacle
 
     async def _start_again(self) -> tuple[str | None, Exception | None]:
-        """Once the kill was begun, whoever seems to lead; and more than once, for just after a kill
-        many a tool takes the node for running and does nothing. An error is for later: something
-        else may start the node."""
+        """Runs the start command if a kill was begun, whichever node seems to lead. It is called
+        repeatedly, because right after a kill many tools still consider the node running. An error
+        is returned instead of raised, since something else may start the node."""
         words = self.scene.options.start_command
         if self.killing is None or not words:
             return None, None
@@ -164,11 +164,11 @@ class Failover(Script):
             return None, error
 
     async def _bring_back(self, leader: str) -> tuple[str, str]:
-        """Who leads in the end, and what stood in the way."""
+        """Tries to transfer leadership back. Returns the resulting leader and the last problem."""
         now, problem = "", f"{leader} did not come back"
         with suppress(TimeoutError):
-            async with asyncio.timeout(AGAIN_SECONDS):
-                # As the leader itself says: others name a dead one for a while.
+            async with asyncio.timeout(RESTART_SECONDS):
+                # Ask the leader itself: followers report a dead leader for a while.
                 while (now := await self._leader_now("leader")) != leader:
                     try:
                         await self.client.transfer_leadership(leader)
@@ -179,7 +179,7 @@ class Failover(Script):
 
 
 def first_starts(runs: Iterable[Run], ids: Iterable[str]) -> list[float]:
-    """When each of these jobs began, however late; what runs once more says nothing of a gap."""
+    """Returns the first start time of each of these jobs. Retries are irrelevant to gaps."""
     began: dict[str, float] = {}
     wanted = set(ids)
     for run in runs:
@@ -189,11 +189,11 @@ def first_starts(runs: Iterable[Run], ids: Iterable[str]) -> list[float]:
 
 
 def check_majority(members: Sequence[Mapping[str, Any]], leader: str) -> None:
-    """DrillError if the cluster would stand still without its leader: that is no drill."""
+    """Raises DrillError if killing the leader would leave the cluster without a quorum."""
     voters = [member for member in members if member["standing"] == "voter"]
     others = sum(member["connected"] for member in voters if member["id"] != leader)
     if 2 * others <= len(voters):
         raise DrillError(
-            f"only {others} of {len(voters)} voters are connected besides the leader: "
-            "the cluster would stand still without it"
+            f"only {others} of {len(voters)} voters are connected besides the leader: the "
+            "cluster would lose its quorum without it"
         )

@@ -1,4 +1,4 @@
-"""The jobs of a drill, and its looks at everybody's: counts, and random jobs field by field."""
+"""Submits a drill's test jobs, and reads the cluster's job counts and samples of its jobs."""
 
 from __future__ import annotations
 
@@ -16,19 +16,17 @@ from ...errors import NotFound
 from .step import DrillError
 
 Jobs = dict[str, dict[str, Any]]
-NEAR = (
-    100_000  # newest ids, of which most of a sample comes: old ones are mostly out of the history
-)
+NEAR = 100_000  # Most of a sample comes from this many newest ids.
 DRAWN = 600
 PAGE = 200
 READS_MAX = 16
 ASK_MAX = 5_000
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 QUICK, DELAYED, FAILING = 40, 20, 4
 
 
 class Counts(NamedTuple):
-    """The whole cluster's numbers at one moment."""
+    """The job counts of the whole cluster at one time."""
 
     by_status: dict[str, int]
     totals: dict[str, int]
@@ -41,28 +39,28 @@ class Counts(NamedTuple):
 
     @property
     def present(self) -> int:
-        """Pending and running in one, for what ran is retried where a backup is restored."""
+        """Pending plus running jobs. They are summed because a restore retries running jobs."""
         return sum(self.live.values())
 
     @property
     def unended(self) -> int:
-        """Jobs that came, less those that ended, since the cluster began."""
+        """Jobs submitted or revived, minus jobs ended, since the cluster was created."""
         ended = sum(self.totals[name] for name in ("completed", "failed", "cancelled", "skipped"))
         return self.totals["submitted"] + self.totals["revived"] - ended
 
     @property
     def astray(self) -> int:
-        """Jobs that came, did not end, and are not there: none, ever."""
+        """Jobs that neither ended nor are present. This should always be 0."""
         return self.unended - self.present
 
     @property
     def buried(self) -> int:
-        """Jobs that died and were not retried by anybody, since the cluster began."""
+        """Jobs that failed permanently and were not retried, since the cluster was created."""
         return self.totals["failed"] - self.totals["revived"]
 
     @property
     def purged(self) -> int:
-        """Dead letters that were taken away; this only grows."""
+        """The number of dead letters purged so far, which never decreases."""
         return self.buried - self.dead_letters
 
 
@@ -74,7 +72,7 @@ async def counts(client: Client) -> Counts:
 
 
 async def fetch(client: Client, ids: Iterable[str]) -> Jobs:
-    """Jobs as the API shows them; those that it does not know are left out."""
+    """Returns jobs as the API's JSON, by id. Unknown jobs are left out."""
     reads = asyncio.Semaphore(READS_MAX)
 
     async def one(job_id: str) -> tuple[str, dict[str, Any] | None]:
@@ -91,7 +89,7 @@ async def fetch(client: Client, ids: Iterable[str]) -> Jobs:
 
 
 async def statuses(client: Client, ids: Sequence[str]) -> dict[str, str]:
-    """Status by id, of those that are known."""
+    """Returns the status of each known job, by id."""
     found: dict[str, str] = {}
     for start in range(0, len(ids), ASK_MAX):
         items = await client.jobs.status_many(
@@ -102,9 +100,8 @@ async def statuses(client: Client, ids: Sequence[str]) -> dict[str, str]:
 
 
 async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[str]:
-    """Ids of random jobs below `top`, anybody's; fewer where there are fewer.
-
-    `live_only` leaves out what may be in the history alone."""
+    """Returns up to `wanted` random ids below `top`, from all queues. `live_only` excludes finished
+    jobs."""
     near, far = range(max(1, top - NEAR), top), range(1, top)
     tried = {str(i) for r in (near, far) for i in random.sample(r, min(len(r), DRAWN // 2))}
     known = await statuses(client, sorted(tried))
@@ -118,7 +115,7 @@ async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[s
 async def until_status(
     client: Client, ids: Sequence[str], wanted: Collection[str], seconds: float
 ) -> dict[str, int]:
-    """Counts by status once all have a wanted one, or time is up."""
+    """Waits until all jobs have a wanted status or the time is up, and returns counts by status."""
     loop = asyncio.get_running_loop()
     give_up_at = loop.time() + seconds
     while True:
@@ -126,11 +123,11 @@ async def until_status(
         found = Counter(known.get(job_id, "missing") for job_id in ids)
         if all(status in wanted for status in found) or loop.time() > give_up_at:
             return dict(found)
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def timelines(client: Client, ids: Iterable[str]) -> dict[str, list[dict[str, Any]]]:
-    """What happened to each job, oldest first."""
+    """Returns the events of each job, oldest first."""
     reads = asyncio.Semaphore(READS_MAX)
 
     async def one(job_id: str) -> tuple[str, list[dict[str, Any]]]:
@@ -142,9 +139,9 @@ async def timelines(client: Client, ids: Iterable[str]) -> dict[str, list[dict[s
 
 
 class TestJobs:
-    """Jobs of every kind in the drill's queue, by kind."""
+    """The drill's own jobs, grouped by the state that they are meant to reach."""
 
-    __test__ = False  # no class of tests, whatever pytest thinks of the name
+    __test__ = False  # Keeps pytest from collecting this class.
 
     def __init__(self, client: Client, queue: str, minutes: float) -> None:
         self._client = client
@@ -157,20 +154,20 @@ class TestJobs:
         return [job_id for ids in self.ids.values() for job_id in ids]
 
     async def submit(self, kind: str, name: str, payloads: Sequence[Any], **options: Any) -> None:
-        """DrillError when one is refused."""
+        """Submits one job per payload, and records the ids under `kind`."""
         requests = [self._request(name, payload, options) for payload in payloads]
         handles = await self._client.submit_many(requests)
         self.ids.setdefault(kind, []).extend(handle.id for handle in handles)
 
     def _request(self, name: str, payload: Any, options: dict[str, Any]) -> JobRequest:
-        # What is left of a drill that was killed goes by itself.
+        # With a queue timeout, the jobs of a killed drill expire by themselves.
         limit = self._delay if "delay" not in options else 2 * self._delay
         return job_request(name, payload, {"queue": self._queue, "queue_timeout": limit, **options})
 
     async def fill(self, running: int, until_file: str) -> None:
-        """Completed, failed and scheduled jobs, `running` ones that end when the file appears, and
-        a schedule; returns when each is where it belongs."""
-        # First, for `quorate drill abort` finds by it what a drill has left that was killed.
+        """Creates a schedule and completed, failed, scheduled and running jobs, and waits until
+        each is in its state. The running jobs end when `until_file` appears."""
+        # The schedule comes first: `quorate drill abort` uses it to find a killed drill.
         await self._client.schedules.put(
             self._queue, "drill.quick", "0 3 29 2 *", queue=self._queue, tags=["quorate-drill"]
         )

@@ -1,7 +1,7 @@
-"""What workers write down of the jobs that they run: when each attempt began, when it ended, how.
+"""A file in which a drill's workers record the start, end and outcome of each attempt.
 
-One line per event, each with a single write, so that processes may share the file. Times are of the
-monotonic clock, which all processes of a machine share and nobody sets.
+Each event is one line and one write, so processes can share the file. Times come from the monotonic
+clock, which is common to all processes of a machine and is never set.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ JOURNAL_VARIABLE = "QUORATE_DRILL_JOURNAL"
 
 @dataclass
 class Run:
-    """One execution on a worker; `ended_s` stays empty when the worker died in it."""
+    """One execution on a worker. `ended_s` stays None if the worker died during it."""
 
     job_id: str
     attempt: int
@@ -31,7 +31,7 @@ def worker_of(pid: int) -> str:
 
 
 def note(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
-    """`event` is `begin` or `end`."""
+    """Appends an event, `begin` or `end`, to the journal."""
     line = f"{event} {time.monotonic():.6f} {os.getpid()} {job_id} {attempt} {outcome}\n"
     file = os.open(os.environ[JOURNAL_VARIABLE], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
@@ -41,7 +41,7 @@ def note(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
 
 
 def read(file: Path) -> list[Run]:
-    """In the order in which they began."""
+    """Returns the executions in the journal, in start order."""
     runs: list[Run] = []
     open_runs: dict[tuple[str, int, str], Run] = {}
     for line in file.read_text().splitlines() if file.exists() else ():

@@ -1,6 +1,6 @@
-"""The light load under which a failure is rehearsed, and the gaps that it saw.
+"""Generates light load during a drill, and measures the gaps in service.
 
-Submissions go through the client as any program's do, with its retries: a gap is what users see.
+Submissions use the ordinary client with its retries, so the gaps are those that users would see.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ PER_SECOND = 20.0
 
 
 class Ack(NamedTuple):
-    """A submission that was accepted, at a monotonic time."""
+    """An acknowledged submission, with its monotonic time."""
 
     at: float
     job_id: str
 
 
 class Load:
-    """One job every 50 ms until it is stopped."""
+    """Submits one job every 50 ms until it is stopped."""
 
     def __init__(self, client: Client, queue: str, **options: Any) -> None:
         """`options` are those of `client.submit`."""
@@ -42,7 +42,7 @@ class Load:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """Submits nothing more, and waits for the answers that are under way."""
+        """Stops submitting, and waits for the submissions in flight."""
         if self._task is None:
             return
         self._task.cancel()
@@ -68,15 +68,15 @@ class Load:
         self._acked.set()
 
     async def until_ack_after(self, moment: float) -> None:
-        """Returns once something was accepted after `moment`."""
+        """Waits until a submission is acknowledged after `moment`."""
         while not self.acks or self.acks[-1].at <= moment:
             self._acked.clear()
             await self._acked.wait()
 
 
 def longest_gap(moments: Iterable[float], since: float, until: float) -> float:
-    """The longest time in [since, until] in which nothing happened, with what went before it: a gap
-    that a fault causes may begin a little before it."""
+    """Returns the longest gap between events in [since, until]. The first gap counts from the last
+    event before `since`, because an outage may begin slightly earlier."""
     times = sorted(moments)
     before = [t for t in times if t < since][-1:]
     inside = [t for t in times if since <= t <= until]

@@ -1,5 +1,6 @@
-"""A cluster on this machine that begins with a backup: the other region, for as long as a drill
-lasts. Free ports of loopback, data in the drill's folder, nothing of this process's settings.
+"""A temporary local cluster restored from a backup, which stands in for a second region.
+
+It uses free loopback ports and the drill's folder, and inherits none of this process's settings.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ from .step import DrillError
 HOST = "127.0.0.1"
 READY_SECONDS = 600.0  # a large state takes its time to load
 STOP_SECONDS = 15.0
-LOOK_SECONDS = 0.05
-SETTLED_SECONDS = 60.0  # a file that was not written to for so long will not grow
+POLL_SECONDS = 0.05
+SETTLED_SECONDS = 60.0  # A file that is unchanged for this long is complete.
 FULL = re.compile(r"full-\d{20}-\d{14}\.tar")
 LOG = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # first index, writer
 
 
 def newest_backup(folder: Path) -> Path:
-    """Of a folder that a cluster keeps its backups and its log in. DrillError if there is none."""
+    """Returns the newest full backup in a cluster's backup folder. Raises DrillError if it has
+    none."""
     fulls = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
     if not fulls:
         raise DrillError(f"{folder} has no full-*.tar: name <backup_folder>/<cluster id>")
@@ -41,10 +43,11 @@ def newest_backup(folder: Path) -> Path:
 
 
 def freeze(folder: Path, into: Path) -> None:
-    """The newest backup in `folder` and the log after it, as they are at this moment: a cluster
-    that is not really lost goes on keeping its log, and what it keeps from now on must not count.
+    """Takes a snapshot of the newest backup in `folder` and the log after it. The cluster is not
+    really lost and keeps archiving its log, and later entries must not count.
 
-    Only log that still grows is copied, a few files of 64 MB at most: recovery waits for this."""
+    Only files that may still grow are copied, a few of at most 64 MB. The others are linked.
+    """
     into.mkdir()
     backup = newest_backup(folder)
     _link(backup, into)
@@ -56,8 +59,8 @@ def freeze(folder: Path, into: Path) -> None:
 
 
 def _link(path: Path, into: Path) -> None:
-    """A file that nobody writes to any more; it stays when the cluster removes it, unless it is on
-    another file system."""
+    """Links a complete file. A hard link survives the cluster's deleting it, but across file
+    systems only a symbolic link is possible."""
     try:
         os.link(path, into / path.name)
     except OSError:
@@ -65,8 +68,8 @@ def _link(path: Path, into: Path) -> None:
 
 
 def _log_after(folder: Path, index: int) -> list[Path]:
-    """Each writer's files follow one another, so one is needed unless its next begins early
-    enough."""
+    """Returns the log files that may have entries after `index`. Each writer's files are
+    consecutive, so a file is unnecessary if the writer's next file starts early enough."""
     matches = [(LOG.fullmatch(path.name), path) for path in folder.iterdir()]
     files = sorted((match[2], int(match[1]), path) for match, path in matches if match)
     following = [*files[1:], ("", 0, folder)]
@@ -78,7 +81,7 @@ def _log_after(folder: Path, index: int) -> list[Path]:
 
 
 class Region:
-    """Nodes that are restored, started and ended together."""
+    """Local nodes that are restored, started and stopped together."""
 
     def __init__(self, folder: Path, nodes: int) -> None:
         ports = _free_ports(2 * nodes)
@@ -96,15 +99,15 @@ class Region:
         ]
 
     async def restore(self, backup: Path, kept_log: Path | None) -> dict[str, Any]:
-        """Every node's folder from the backup; what the last one told."""
+        """Restores each node's data folder, and returns the result of the last restore."""
         more = [] if kept_log is None else ["--log", str(kept_log)]
-        told: dict[str, Any] = {}
-        for flags in self._flags:  # one by one: a large state is loaded into memory each time
-            told = await offline("restore", str(backup), *more, "--", *flags)
-        return told
+        result: dict[str, Any] = {}
+        for flags in self._flags:  # Sequentially, since each loads the whole state into memory.
+            result = await offline("restore", str(backup), *more, "--", *flags)
+        return result
 
     async def start(self) -> None:
-        """Returns when every node is ready. DrillError if one is not."""
+        """Starts the nodes and waits until all are ready. Raises DrillError if one exits."""
         for node in self._nodes:
             await node.start()
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2.0)) as session:
@@ -115,16 +118,16 @@ class Region:
         for url, node in zip(self.urls, self._nodes, strict=True):
             while not await _is_ready(session, url):
                 if not node.is_running:
-                    told = f"ended with {node.returncode}: {node.last_words()}"
-                    raise DrillError(f"a restored node {told}")
-                await asyncio.sleep(LOOK_SECONDS)
+                    result = f"ended with {node.returncode}: {node.last_words()}"
+                    raise DrillError(f"a restored node {result}")
+                await asyncio.sleep(POLL_SECONDS)
 
     async def stop(self) -> None:
         await stop_all(self._nodes, STOP_SECONDS)
 
 
 async def offline(*arguments: str) -> dict[str, Any]:
-    """`python -m cluster.backup`: a process of its own, for the client knows nothing of nodes."""
+    """Runs `python -m cluster.backup` and returns its JSON. The SDK does not import the server."""
     process = await asyncio.create_subprocess_exec(
         *command_of("cluster.backup", *arguments),
         stdin=DEVNULL,
@@ -140,8 +143,8 @@ async def offline(*arguments: str) -> dict[str, Any]:
             await process.wait()  # it writes into a folder that is removed next
     if process.returncode:
         raise DrillError(err.decode(errors="replace").strip() or f"{arguments[0]} failed")
-    told: dict[str, Any] = msgspec.json.decode(out)
-    return told
+    result: dict[str, Any] = msgspec.json.decode(out)
+    return result
 
 
 async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
@@ -152,7 +155,7 @@ async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Free at the moment; held together so that all differ."""
+    """Returns currently free ports. All are bound at once, so that they are distinct."""
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for each in sockets:

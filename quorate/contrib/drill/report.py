@@ -1,4 +1,4 @@
-"""What a drill leaves behind for people (Markdown) and for programs (JSON)."""
+"""The report of a drill, as Markdown and as JSON."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PASS, FAIL, ABORTED = "PASS", "FAIL", "ABORTED"
 
 
 class StepRecord(msgspec.Struct):
-    """One step as it went."""
+    """The outcome and duration of one step."""
 
     phase: str
     text: str
@@ -24,7 +24,7 @@ class StepRecord(msgspec.Struct):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """A drill as it went. Times are UTC; RTO and RPO are None where none was measured."""
+    """The result of a drill. Times are UTC. RTO and RPO are None if they were not measured."""
 
     drill: str
     id: str
@@ -42,8 +42,8 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 def verdict(criteria: Sequence[Criterion], steps: Sequence[StepRecord]) -> str:
-    """PASS only when everything was done and everything that was judged is good. An aborted drill
-    that could not put things back has failed: nobody may take that for a mere early end."""
+    """Returns PASS only if all steps ran and all criteria passed. An aborted drill whose failback
+    failed is FAIL, so that nobody mistakes it for a harmless early stop."""
     is_bad = any(not c.passed for c in criteria) or any(s.outcome == "failed" for s in steps)
     if not is_bad and any(step.outcome == "aborted" for step in steps):
         return ABORTED
@@ -52,7 +52,7 @@ def verdict(criteria: Sequence[Criterion], steps: Sequence[StepRecord]) -> str:
 
 
 def markdown(report: Report) -> str:
-    """The report as a page."""
+    """Formats the report as Markdown."""
     lines = [
         f"# Drill {report.drill}: {report.verdict}",
         "",
@@ -98,7 +98,8 @@ def _rpo(report: Report) -> str:
 
 
 def write(report: Report, folder: Path) -> tuple[Path, Path]:
-    """Both forms into `folder`, which is made; returns their paths. Raises OSError."""
+    """Writes the Markdown and JSON files into `folder`, creating it, and returns their paths.
+    Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     day = report.began[:10]
     stem = folder / f"{day}-{report.drill}-{report.id.rpartition('-')[2]}"

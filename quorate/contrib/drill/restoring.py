@@ -1,4 +1,4 @@
-"""What the drills have in common that restore a backup beside the live cluster, and compare."""
+"""The steps shared by the `backup` and `dr` drills, which restore a backup and compare it."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ REGION_RETRY_SECONDS = 60.0
 
 
 def check_space(folder: Path, size: int) -> None:
-    """DrillError unless twice as much is free: where the drill runs beside a node of the cluster, a
-    full disk would end that, too."""
+    """Raises DrillError unless twice `size` is free. A full disk would also stop a live node on the
+    same machine."""
     free = shutil.disk_usage(folder).free
     if free < 2 * size:
         raise DrillError(
@@ -30,7 +30,8 @@ def check_space(folder: Path, size: int) -> None:
 
 
 class Restoring(Script):
-    """The live cluster is only read, but for the drill's own jobs. `nodes` of them are restored."""
+    """A drill that restores `nodes` local nodes. Apart from its own jobs, it only reads the live
+    cluster."""
 
     nodes = 1
 
@@ -41,10 +42,10 @@ class Restoring(Script):
         self.away_crew = Crew(scene.folder, self.region.urls, scene.queue)
         self.backup: Path = scene.folder / "backup.tar"
         self.kept = scene.options.kept_log  # a folder of backups and log
-        self.asked_at = 0.0  # monotonic: when the backup was asked for
-        self.lost_at = 0.0  # monotonic: when the live cluster is taken for lost
-        self.restored: Jobs = {}  # all jobs looked at, as they are in the restored cluster
-        self.later: Jobs = {}  # all jobs looked at, once more after the backup
+        self.asked_at = 0.0  # Monotonic time of the backup request.
+        self.lost_at = 0.0  # Monotonic time of the simulated loss.
+        self.restored: Jobs = {}  # The sampled jobs in the restored cluster.
+        self.later: Jobs = {}  # The sampled jobs in the live cluster, after the backup.
         self.later_counts: Counts | None = None
         self.away_counts: Counts | None = None
 
@@ -59,14 +60,15 @@ class Restoring(Script):
 
     @property
     def looked_at(self) -> Jobs:
-        """Jobs that the backup must have: without its history, only what lives and dead letters."""
+        """The jobs that the backup must contain. Without history, these are live jobs and dead
+        letters."""
         own = self.scene.test_jobs.ids
         kinds = [k for k in own if k != "completed" or self.scene.options.history]
         mine = {i: self.before[i] for kind in kinds for i in own[kind] if i in self.before}
         return {**self.others, **mine}
 
     async def take(self) -> str | None:
-        """A backup through the API, as an operator takes it."""
+        """Takes a backup through the API, as an operator would."""
         self.asked_at = time.monotonic()
         history = self.scene.options.history
         manifest = await self.client.backups.save(self.backup, history=history)
@@ -75,8 +77,8 @@ class Restoring(Script):
         return f"log index {manifest['index']}, {manifest['jobs']} jobs, {size} bytes in {took}"
 
     async def check_file(self) -> str | None:
-        """Every byte read, as a restore would. It must reach as far as what was looked at before;
-        the counts of its manifest are of another moment than the file and prove nothing."""
+        """Verifies the whole file, which must reach the log index of the baseline. Its job counts
+        are from a different time, so they are not checked."""
         told = await offline("verify", str(self.backup))
         assert self.counts
         judge = criteria.at_least("log index of the file", self.counts.log_index, told["index"])
@@ -85,8 +87,9 @@ class Restoring(Script):
         return ", ".join(f"{told[name]} {name.replace('_', ' ')}" for name in names)
 
     async def look_again(self) -> str | None:
-        """The same jobs after the backup: what is the same in both looks must be so in it. The
-        restored ones first: what time alone does to a job, as to expire, is then seen live, too."""
+        """Reads the sampled jobs again. A job that is equal in both live readings must be equal in
+        the backup. The restored cluster is read first, so that a change caused by time, such as
+        expiry, also shows in the live reading."""
         self.restored = await jobs.fetch(self.away, self.looked_at)
         self.later = await jobs.fetch(self.client, self.looked_at)
         self.later_counts = await jobs.counts(self.client)
@@ -108,7 +111,7 @@ class Restoring(Script):
         return None
 
     async def begin_work(self) -> str | None:
-        """Workers, and the first job from submission to end; then the cluster is back."""
+        """Starts workers and runs a first job, which ends the recovery time."""
         await self.away_crew.hire(2)
         handle = await self.away.submit("drill.quick", queue=self.scene.queue)
         await handle.result(timeout=REGION_RETRY_SECONDS)
@@ -119,7 +122,7 @@ class Restoring(Script):
         return None
 
     async def compare_restored(self) -> str | None:
-        """Field by field, and the numbers of the whole."""
+        """Compares the restored jobs field by field, and checks the cluster's counts."""
         judge, first = self.scene.judge, self.looked_at
         own = {i: job for i, job in first.items() if i in self.before}
         others: compare.Jobs = {i: job for i, job in first.items() if i not in self.before}
@@ -136,7 +139,7 @@ class Restoring(Script):
         return None
 
     async def test_restored(self) -> str | None:
-        """The test jobs run in the restored cluster; the running ones of the backup end there."""
+        """Runs the test jobs in the restored cluster, and lets the restored running jobs finish."""
         text = await self.run_test_jobs(self.away)
         await self.let_end(self.away)
         ids = self.scene.test_jobs.ids["running"]
@@ -145,6 +148,6 @@ class Restoring(Script):
         return text
 
     async def give_up(self) -> str | None:
-        """The restored cluster and its data go."""
+        """Stops the restored cluster and its workers."""
         await self.leave()
         return None

@@ -1,4 +1,4 @@
-"""Where a drill takes place: the cluster, its queue, its folder, and what it found so far."""
+"""The context of a running drill: its client, options, queue, folder and report."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SHARE_OF_SUCCESS = 0.99
 
 @dataclass(frozen=True)
 class Options:
-    """What an operator may say about a drill. The commands are programs with their arguments."""
+    """The options of a drill. Each command is a program followed by its arguments."""
 
     jobs: int = 1_000
     sample: int = 100
@@ -36,7 +36,7 @@ class Options:
 
 
 class Scene:
-    """One drill's surroundings. `nodes` are all that were found to answer."""
+    """The state that the engine and the steps of one drill share."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Scene:
         self.test_jobs = TestJobs(client, queue, options.minutes)
 
     def abort(self, reason: str) -> None:
-        """Ends the drill at the next moment; what it has is put back first."""
+        """Asks the drill to stop as soon as possible. Failback and cleanup still run."""
         if not self.abort_reason.done():
             self.abort_reason.set_result(reason)
 
@@ -69,8 +69,8 @@ class Scene:
         self.say(f"  {'PASS' if criterion.passed else 'FAIL'}  {criterion.name}: {criterion.found}")
 
     async def find_nodes(self) -> None:
-        """Adds the nodes that the cluster names and that answer from here: the one that was given
-        may be the one that fails."""
+        """Adds all reachable members to the client's nodes, because the given node may be the one
+        that fails."""
         known = self.client.transport.nodes
         for member in await self.client.members.list():
             url = (

@@ -1,4 +1,4 @@
-"""What every drill is made of: steps, and the steps that several drills share."""
+"""The base class of drills, with the steps that several drills share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RUNNING = 8
 
 
 class Script:
-    """A drill. Subclasses name their steps; the attributes are what one step leaves for another."""
+    """A drill. Subclasses list their steps, which pass data to each other through attributes."""
 
     name = ""
     summary = ""
@@ -27,15 +27,15 @@ class Script:
         self.scene = scene
         self.client = scene.client
         self.before: Jobs = {}  # the drill's own jobs
-        self.others: Jobs = {}  # random ones of the cluster
+        self.others: Jobs = {}  # A random sample of the cluster's other jobs.
         self.counts: Counts | None = None
 
     def steps(self) -> Sequence[Step]:
-        """Each drill has its own."""
+        """Returns the drill's steps, in order."""
         raise NotImplementedError
 
     async def leave(self) -> None:
-        """Ends what the drill itself started besides its workers."""
+        """Stops whatever the drill has started, other than its workers."""
 
     @property
     def rto_goal(self) -> float:
@@ -45,17 +45,17 @@ class Script:
     # -- steps that drills share -----------------------------------------------------------------
 
     async def hire(self) -> str | None:
-        """Workers of the drill's own queue."""
+        """Starts two workers on the drill's queue."""
         await self.scene.crew.hire(2)
         return None
 
     async def fill(self) -> str | None:
-        """Jobs of every kind, each where it belongs."""
+        """Submits test jobs in every state."""
         await self.scene.test_jobs.fill(RUNNING, str(self.scene.release))
         return ", ".join(f"{len(ids)} {kind}" for kind, ids in self.scene.test_jobs.ids.items())
 
     async def look(self) -> str | None:
-        """Counts, the drill's own jobs, and random ones of everybody's."""
+        """Records the baseline: counts, the drill's own jobs and a random sample of other jobs."""
         options = self.scene.options
         self.counts = await jobs.counts(self.client)
         self.before = await jobs.fetch(self.client, self.scene.test_jobs.all_ids)
@@ -76,7 +76,7 @@ class Script:
         return False
 
     async def compare(self) -> str | None:
-        """The same jobs again, and as many of each status."""
+        """Reads the baseline's jobs again, and compares their fields and their counts by status."""
         own = await jobs.fetch(self.client, self.before)
         others = await jobs.fetch(self.client, self.others)
         before, after = map(compare.by_status, (self.before.values(), own.values()))
@@ -97,11 +97,11 @@ class Script:
 
     @property
     def touched(self) -> set[str]:
-        """Own jobs that the drill itself has done something to."""
+        """The ids of the drill's jobs that the fault is expected to change."""
         return set()
 
     async def run_test_jobs(self, client: Client | None = None) -> str | None:
-        """Many short jobs, from submission to end; in another cluster if one is named."""
+        """Runs many short jobs to completion, in `client`'s cluster if one is given."""
         began = time.monotonic()
         options, where = self.scene.options, client or self.client
         batch, count = TestJobs(where, self.scene.queue, options.minutes), options.jobs
@@ -111,7 +111,7 @@ class Script:
         return f"{count} jobs in {criteria.seconds_text(time.monotonic() - began)}"
 
     async def let_end(self, client: Client | None = None) -> str | None:
-        """The running jobs are released, and complete."""
+        """Releases the running jobs, and checks that they complete."""
         self.scene.release.touch()
         ids = self.scene.test_jobs.ids["running"]
         found = await jobs.until_status(client or self.client, ids, FINISHED, 60.0)

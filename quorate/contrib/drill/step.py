@@ -1,4 +1,4 @@
-"""The parts of a drill's script."""
+"""The `Step` type from which drills are built, and `DrillError`."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ Phase = Literal["baseline", "fault", "recovery", "validation", "failback"]
 
 
 class Step(NamedTuple):
-    """One thing that is done, in order. Those of `failback` are done whatever came before."""
+    """One action of a drill. Steps of the `failback` phase run even after a failure or an abort."""
 
     phase: Phase
     text: str
-    run: Callable[[], Awaitable[str | None]]  # may answer what came of it, for the report
+    run: Callable[[], Awaitable[str | None]]  # May return a detail for the report.
 
 
 class DrillError(QuorateError):
-    """The drill cannot go on; one line that says why."""
+    """The drill cannot continue. The message gives the reason in one line."""
 
     code = "drill_failed"

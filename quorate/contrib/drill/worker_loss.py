@@ -1,4 +1,4 @@
-"""A worker is killed in the middle of its jobs."""
+"""The worker-loss drill: kills a worker while it is running jobs."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from .journal import worker_of
 from .script import Script
 from .step import DrillError, Step
 
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 
 
 class WorkerLoss(Script):
-    """The jobs of the dead worker have used an attempt up, run again elsewhere, and end once."""
+    """Checks that the killed worker's jobs lose one attempt, rerun elsewhere and end exactly
+    once."""
 
     name = "worker-loss"
     summary = "kill -9 of one of the drill's two workers while it runs jobs."
@@ -29,12 +30,12 @@ class WorkerLoss(Script):
         return (
             Step("baseline", "start two workers on the drill's queue", self.hire),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "note counts and random jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.look),
             Step("fault", "kill -9 a worker that runs jobs", self.kill),
             Step("recovery", "wait until its jobs run elsewhere", self.wait),
             Step("validation", "compare jobs and counts", self.compare),
             Step("validation", "let the running jobs end", self.let_end),
-            Step("validation", "every job ended once", self.check_ends),
+            Step("validation", "check that every job ended once", self.check_ends),
             Step("validation", "run the test jobs", self.run_test_jobs),
             Step("failback", "start a worker in its place", self.replace),
         )
@@ -53,7 +54,7 @@ class WorkerLoss(Script):
         give_up_at = self.killed_at + max(self.rto_goal, 1.0)
         again = self._again()
         while again.keys() != self.held and time.monotonic() < give_up_at:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             again = self._again()
         found = max(again.values()) - self.killed_at if again.keys() == self.held else None
         report = self.scene.report
@@ -62,7 +63,7 @@ class WorkerLoss(Script):
         return f"{len(again)} of {len(self.held)} jobs run again"
 
     def _again(self) -> dict[str, float]:
-        """When each job of the victim began on another worker."""
+        """Returns when each job of the killed worker started on another worker."""
         began: dict[str, float] = {}
         for run in self.scene.crew.runs():
             if run.job_id in self.held and run.worker != worker_of(self.victim.pid):

@@ -1,2 +1,4 @@
-"""What watches jobs from outside, one module each, with its package imported only there: Sentry,
-OpenTelemetry, Prometheus, `logging` and structlog."""
+"""Observability integrations: Sentry, OpenTelemetry, Prometheus, `logging` and structlog.
+
+Each module is the only one that imports its third-party package, so all of them are optional.
+"""

@@ -1,4 +1,4 @@
-"""Which job a line of the log belongs to: for `logging` and for structlog, in tasks of any kind."""
+"""Adds the current job's fields to the records of `logging` and structlog, in any kind of task."""
 
 from __future__ import annotations
 
@@ -24,16 +24,19 @@ def _fields(context: Context) -> Mapping[str, Any]:
 
 
 class JobFields(logging.Filter):
-    """Add it to a handler: each record gets `job_id`, `task`, `attempt` and `queue`, for
-    `%(job_id)s` or for whatever writes JSON. `outside`: what they are where no job runs; None
-    leaves them out."""
+    """A handler filter that adds `job_id`, `task`, `attempt` and `queue` to each log record, for
+    `%(job_id)s` or a JSON formatter.
+
+    Args:
+        outside: The value of these fields outside a job. None leaves them out.
+    """
 
     def __init__(self, outside: str | None = "") -> None:
         super().__init__()
         self._outside = outside
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Passes every record. What it says of itself stays."""
+        """Adds the fields that the record does not already have, and never drops the record."""
         context = _context()
         if context is not None:
             fields = _fields(context)
@@ -47,8 +50,8 @@ class JobFields(logging.Filter):
 
 
 def job_fields(logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
-    """A processor of structlog, to stand first: the same fields for each event. What does not go
-    through `logging` is kept in the log of the job here."""
+    """A structlog processor that adds the job's fields to each event. Put it first. It also copies
+    events that bypass `logging` into the job's log."""
     context = _context()
     if context is None:
         return event

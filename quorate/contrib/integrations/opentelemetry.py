@@ -1,7 +1,7 @@
-"""OpenTelemetry: a span of each submission and of each attempt, in one trace, and how long attempts
-take, by the semantic conventions for messaging.
+"""The OpenTelemetry integration. It records each submission and its attempts as spans of one trace,
+and measures attempt durations, following the semantic conventions for messaging.
 
-quorate.integrations.opentelemetry.instrument()
+    quorate.integrations.opentelemetry.instrument()
 """
 
 from __future__ import annotations
@@ -31,13 +31,17 @@ _propagator = TraceContextTextMapPropagator()
 
 
 def instrument(*, tracer_provider: Any = None, meter_provider: Any = None) -> None:
-    """From now on, for this process. Without providers those count that the program sets, also
-    later."""
+    """Enables tracing and metrics for this process.
+
+    Args:
+        tracer_provider: The provider of spans. The default is the global one, even if set later.
+        meter_provider: The provider of metrics, with the same default.
+    """
     watch(_OpenTelemetry(tracer_provider, meter_provider), is_first=True)
 
 
 def _parent(traceparent: str) -> Parent:
-    """An empty one begins a trace, whatever runs around the job."""
+    """Returns the parent context for a traceparent. An empty one starts a new trace."""
     return _propagator.extract({"traceparent": traceparent}, Parent())
 
 
@@ -119,7 +123,7 @@ class _OpenTelemetry(Watcher):
 
 
 def _record(span: Span, error: BaseException) -> None:
-    """Without the secrets that jobs were given."""
+    """Records an exception on the span, with the job's secrets masked."""
     text = hide_in_text(str(error))
     trace_text = hide_in_text("".join(traceback.format_exception(error)))
     span.record_exception(error, {"exception.message": text, "exception.stacktrace": trace_text})

@@ -1,6 +1,6 @@
-"""What a worker itself has done, for Prometheus: in the registry of its program, or at an address.
+"""Prometheus metrics of a worker, in the program's registry or on their own HTTP address.
 
-The nodes tell of the whole cluster at /metrics; this is for what only the worker knows.
+The nodes serve cluster-wide metrics at /metrics. This module covers what only the worker knows.
 """
 
 from __future__ import annotations
@@ -22,21 +22,29 @@ LOOPBACK = "127.0.0.1"
 
 
 def instrument(*, registry: CollectorRegistry = REGISTRY) -> None:
-    """Counts the attempts of all workers in this process, from now on."""
+    """Starts recording the attempts of all workers in this process, in `registry`."""
     if registry not in _made:
         _made[registry] = _Prometheus(registry)
     watch(_made[registry])
 
 
 def serve(address: str, worker: Worker | None = None) -> Any:
-    """Counts, and answers at an address: `9464` on this machine only, or `0.0.0.0:9464`. Raises
-    ValueError for what is no address, OSError for one that is taken.
+    """Records worker metrics, and serves them over HTTP.
 
-    With PROMETHEUS_MULTIPROC_DIR it has what all processes write there, as those of `--processes`
-    do with metrics of the tasks' own."""
+    If PROMETHEUS_MULTIPROC_DIR is set, it serves the metrics that all processes write there, such
+    as the tasks' own metrics under `--processes`.
+
+    Args:
+        address: `9464` for this machine only, or `0.0.0.0:9464`.
+        worker: A worker whose slots and running jobs are reported too.
+
+    Raises:
+        ValueError: The address is invalid.
+        OSError: The address is in use.
+    """
     host, _, port = address.rpartition(":")
     if not port.isdecimal() or int(port) > 65_535:
-        raise ValueError(f"{address!r} is no address: write 9464 or 0.0.0.0:9464")
+        raise ValueError(f"{address!r} is not an address: write 9464 or 0.0.0.0:9464")
     instrument()
     registry = REGISTRY
     if os.environ.get("PROMETHEUS_MULTIPROC_DIR"):
@@ -60,7 +68,7 @@ class _Prometheus(Watcher):
         )
         self._seconds = Histogram(
             "quorate_worker_attempt_seconds",
-            "How long they took.",
+            "How long the attempts at this worker took.",
             labels,
             registry=registry,
             buckets=BUCKETS,
@@ -75,7 +83,7 @@ _made: dict[CollectorRegistry, _Prometheus] = {}  # a registry takes each metric
 
 
 class _Slots:
-    """Asked when somebody looks."""
+    """A collector that reads the worker's slots and running jobs at each scrape."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker

@@ -1,7 +1,7 @@
-"""Sentry hears of jobs that fail, with their task, id, attempt and queue as tags, and gets a span
-of each attempt in the trace of the request that submitted it.
+"""The Sentry integration. It reports failed jobs, tagged with task, id, attempt and queue, and
+records each attempt as a span in the trace of the request that submitted the job.
 
-sentry_sdk.init(..., integrations=[QuorateIntegration()])
+    sentry_sdk.init(..., integrations=[QuorateIntegration()])
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ if TYPE_CHECKING:
 
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
-# By what Sentry has decided; the last one leaves it to the worker.
+# Trace flags for each sampling decision of Sentry. The last leaves the decision to the worker.
 FLAGS = {"1": "01", "0": "00", "": "02"}
 
 
 class QuorateIntegration(Integration):
-    """`retried`: each failed attempt is an issue, not only the one after which nothing is tried any
-    more."""
+    """Reports failed jobs and traces to Sentry.
+
+    Args:
+        retried: Report every failed attempt, instead of only the final one.
+    """
 
     identifier = "quorate"
 
@@ -55,7 +58,8 @@ def _integration() -> QuorateIntegration | None:
 
 class _Sentry(Watcher):
     def traceparent(self) -> str:
-        """In the form of W3C: Sentry's own lacks the version, and may lack the last field."""
+        """Returns the current trace as a W3C traceparent. Sentry's format has no version, and may
+        omit the last field."""
         if _integration() is None or not (text := sentry_sdk.get_traceparent()):
             return ""
         trace_id, span_id, sampled = (*text.split("-"), "")[:3]
@@ -63,7 +67,7 @@ class _Sentry(Watcher):
 
     @contextmanager
     def submitting(self, requests: Sequence[JobRequest]) -> Iterator[None]:
-        """Part of what is traced; by itself a submission is no trace."""
+        """Records the submission as a span, but only inside an existing trace."""
         if _integration() is None or sentry_sdk.get_current_span() is None:
             yield
             return
@@ -105,8 +109,8 @@ class _Sentry(Watcher):
 
 
 def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:
-    """A worker also logs each failed attempt as an error, of which `LoggingIntegration` may make an
-    event."""
+    """Drops the event that `LoggingIntegration` may create from the worker's own log line about a
+    failed attempt."""
     record = hint.get("log_record")
     return None if getattr(record, "pathname", "") == failures.__file__ else event
 
@@ -120,7 +124,7 @@ def _is_issue(integration: QuorateIntegration, outcome: Outcome) -> bool:
 
 @contextmanager
 def _scope(context: Context) -> Iterator[None]:
-    """Of one attempt, in the trace of whoever submitted its job."""
+    """Opens a Sentry scope for one attempt, in the trace of the job's submitter."""
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_tags(
@@ -133,7 +137,7 @@ def _scope(context: Context) -> Iterator[None]:
         )
         scope.add_event_processor(lambda event, hint: hide_in(event))
         own = sentry_sdk.get_current_scope()
-        own.span = None  # whatever ran when the worker began
+        own.span = None  # Drop a span inherited from the worker's startup.
         own.set_transaction_name(context.name, source="task")
         for each in (scope, own):
             each.set_new_propagation_context()
@@ -143,7 +147,7 @@ def _scope(context: Context) -> Iterator[None]:
 
 
 def _header(context: Context) -> str:
-    """Where the attempt belongs, in Sentry's own form; "" for a trace of its own."""
+    """Returns the attempt's `sentry-trace` header, or "" to start a new trace."""
     if not context.traceparent:
         return ""
     _, trace_id, span_id, flags = (context.origin or context.traceparent).split("-")
@@ -153,7 +157,8 @@ def _header(context: Context) -> str:
 
 
 def _span(operation: str, name: str, about: dict[str, Any], header: str | None = None) -> Any:
-    """A context manager. With a `header` it is the first span of this process in its trace."""
+    """Returns a span as a context manager. With `header`, it is this process's root span in the
+    trace."""
     about = {"messaging.system": "quorate", **about}
     if RELEASE >= (3,):
         about |= {"sentry.op": operation, "sentry.origin": ORIGIN}

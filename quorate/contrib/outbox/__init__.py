@@ -1,7 +1,8 @@
-"""Jobs that commit together with the data they belong to.
+"""The transactional outbox: jobs that commit or roll back together with the application's data.
 
-`task.submit(..., outbox=connection)` writes a job into a table of the user's database, and a
-`Relay` hands it to the cluster once the transaction has committed.
+`task.submit(..., outbox=connection)` inserts the job into a table of the user's database. After the
+commit, a `Relay` submits it to the cluster exactly once, and in order for jobs with the same key.
+`claims.py` states these invariants, and `lanes.py` lists the states of a row.
 """
 
 from __future__ import annotations

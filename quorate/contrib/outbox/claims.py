@@ -1,4 +1,4 @@
-"""What a relay does in the database: it claims rows as a batch and records what became of them.
+"""The relay's database operations: claiming rows as a batch and recording their outcome.
 
 All methods block and belong to one thread. Three invariants hold with any number of relays:
 
@@ -39,7 +39,7 @@ from .table import MYSQL, REFUSED, TABLE
 BYTES_MAX = 4 * 1024 * 1024
 SMALL_BYTES = 4_000  # jobs up to this size are read together with the ids of their rows
 CLAIM_SECONDS = 30
-LATE_ROWS = 1_000  # that other transactions may have written before a row that is visible
+LATE_ROWS = 1_000  # How far back scans look for rows that commit out of id order.
 WHOLE_EVERY_SECONDS = 0.2
 REVIEW_EVERY_SECONDS = 0.25
 REST_FACTOR = 10  # a periodic scan takes at most a tenth of the time
@@ -73,12 +73,12 @@ class Claim(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What became of a batch. Each row was submitted, unless it is `refused` with a reason or must
-    be tried `again` in another batch.
+    """The result of submitting a batch. Each row was submitted, unless it is `refused` with a
+    reason or must be tried `again` in another batch.
 
-    `is_parted`: the next batch must be smaller.
-    `is_whole`: the cluster takes all jobs of a batch or none, as it does from feature level 10 on.
-    `no_room`: why the cluster takes none of the jobs for now; it took `seconds` to say so.
+    * `is_parted`: the next batch must be smaller.
+    * `is_whole`: the cluster accepts batches atomically, as it does from feature level 10 on.
+    * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
     """
 
     claim: Claim
@@ -119,13 +119,14 @@ class Claims:
             return None
         with self._connection.transaction():
             if outcome is not None:
-                self._book(outcome)
+                self._record(outcome)
             if time.monotonic() >= self._review_at:
                 self._review()
             return self._claim(batch, rows_max)
 
     def _has_work(self) -> bool:
-        """Only reads, so that an idle relay never takes the write lock of SQLite."""
+        """Returns whether there may be rows to claim. It only reads, so that an idle relay never
+        takes SQLite's write lock."""
         if self._due_lane():
             return True
         with self._connection.reading():
@@ -133,7 +134,7 @@ class Claims:
                 if self._ask(f"SELECT 1 FROM {TABLE} WHERE batch >= '{SERIAL}' LIMIT 1"):
                     return True
                 self._review_at = time.monotonic() + REVIEW_EVERY_SECONDS
-            with self._looking() as floor:
+            with self._scan_floor() as floor:
                 is_new = f"SELECT 1 FROM {TABLE} WHERE batch = '' AND id > {floor} LIMIT 1"
                 found = bool(self._ask(is_new))
         if found and not floor:
@@ -141,7 +142,7 @@ class Claims:
         return found
 
     @contextmanager
-    def _looking(self) -> Iterator[int]:
+    def _scan_floor(self) -> Iterator[int]:
         """Yields the id after which to look for new rows.
 
         While any transaction reads an old snapshot, as a backup does for hours, the database cannot
@@ -160,7 +161,7 @@ class Claims:
     def book(self, outcome: Outcome) -> None:
         """Records an outcome without claiming another batch."""
         with self._connection.transaction():
-            self._book(outcome)
+            self._record(outcome)
 
     def abandon(self, batch: str) -> None:
         """Lets any relay take this batch over without waiting for the claim to expire."""
@@ -192,7 +193,7 @@ class Claims:
     # -- for operators ---------------------------------------------------------------------------
 
     def backlog(self) -> tuple[str, float]:
-        """How many jobs wait, and for how many seconds the oldest has waited."""
+        """Returns the number of waiting jobs as text, and the age of the oldest in seconds."""
         age = self._sql.age_of("written_at")
         first = self._ask(f"SELECT {age} FROM {TABLE} WHERE {IS_WAITING} ORDER BY id LIMIT 1")
         if not first:
@@ -203,7 +204,7 @@ class Claims:
         return shown, float(first[0][0] or 0)
 
     def listing(self, limit: int) -> list[Any]:
-        """The id, text, age, status and reason of rows. Refused rows come first."""
+        """Returns the id, job text, age, status and reason of each row, refused rows first."""
         age = self._sql.age_of("written_at")
         found: list[Any] = []
         for status, condition in (
@@ -236,7 +237,7 @@ class Claims:
 
     # -- outcomes --------------------------------------------------------------------------------
 
-    def _book(self, outcome: Outcome) -> None:
+    def _record(self, outcome: Outcome) -> None:
         claim, mark = outcome.claim, self._sql.mark
         if any(KEY_FIELD in row.job for row in claim.rows):
             self._review_soon()
@@ -278,7 +279,7 @@ class Claims:
         self._move(states, reason, outcome.claim.batch)
 
     def _move(self, states: Mapping[int, str], reason: str | None = None, batch: str = "") -> None:
-        """Gives each row its state. The rows are locked, or else they must still be in `batch`."""
+        """Sets the state of each row. The rows must be locked, or must still belong to `batch`."""
         mark = self._sql.mark
         if len(distinct := set(states.values())) == 1:
             state = f"'{distinct.pop()}'"
@@ -315,12 +316,12 @@ class Claims:
         return None
 
     def _due_lane(self) -> str:
-        """The lane whose turn it is, or an empty string."""
+        """Returns the lane that is due for a retry, or an empty string."""
         name = min(self._lanes, key=lambda each: self._lanes[each].due_at, default="")
         return name if name and self._lanes[name].due_at <= time.monotonic() else ""
 
     def _new_rows(self, rows_max: int) -> list[Row]:
-        with self._looking() as floor:
+        with self._scan_floor() as floor:
             rows = self._lock(f"batch = '' AND id > {floor}", rows_max)
         if floor and any(KEY_FIELD in row.job for row in rows):
             # A long transaction may have committed an earlier job of the key below the floor.
@@ -343,7 +344,8 @@ class Claims:
         return rows
 
     def _first_ids(self, condition: str, limit: int) -> list[int]:
-        """Without locks: to sort rows in a locking query, MySQL would lock all of them."""
+        """Returns the lowest matching ids without locking. To sort in a locking query, MySQL would
+        lock every matching row."""
         found = self._ask(f"SELECT id FROM {TABLE} WHERE {condition} ORDER BY id LIMIT {limit}")
         return [row_id for (row_id,) in found]
 
@@ -478,13 +480,14 @@ class Claims:
 
 
 def _row(row_id: int, job: Any, age_seconds: Any) -> Row:
-    """SQLite lets a column hold a value of any type."""
+    """Builds a `Row`, decoding bytes, since SQLite lets a column hold a value of any type."""
     text = job.decode(errors="surrogateescape") if isinstance(job, bytes) else job
     return Row(row_id, text, float(age_seconds or 0))
 
 
 def _storable(reason: str) -> str:
-    """A reason may quote the job, and must fit a database of any encoding."""
+    """Truncates a reason and escapes it to ASCII, so that a database of any encoding can store
+    it."""
     text = reason[:REASON_CHARACTERS].encode("ascii", "backslashreplace").decode()
     return text.replace("\0", "\\x00")
 
@@ -494,5 +497,5 @@ def _listed(ids: Iterable[int]) -> str:
 
 
 def _quoted(names: Iterable[str]) -> str:
-    """Only for names that are made of prefixes and digests."""
+    """Quotes names as an SQL list. It does not escape, so pass only prefixes and digests."""
     return ",".join(f"'{name}'" for name in names)

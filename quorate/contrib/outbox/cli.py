@@ -1,4 +1,4 @@
-"""`quorate outbox ...`: jobs that stand in databases of users until their transactions commit."""
+"""`quorate outbox`: create the outbox table, run a relay, and inspect or retry its jobs."""
 
 from __future__ import annotations
 
@@ -15,33 +15,46 @@ if TYPE_CHECKING:
     from .claims import Claims
     from .databases import Database
 
-ADDRESS = "QUORATE_OUTBOX"  # as `quorate worker --outbox` has it
+ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
 COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
 
 
 def add(verbs: Commands) -> None:
-    """Declares the verbs."""
-    create = leaf(verbs, "create", run_create, "make the table in a database", ["--json"])
-    sql = leaf(verbs, "sql", run_sql, "print the statements that make it, for a migration", [])
-    sql.add_argument("dialect", choices=("postgresql", "mysql", "sqlite"), help="MariaDB is mysql")
+    """Adds the subcommands to the parser."""
+    create = leaf(verbs, "create", run_create, "create the outbox table in a database", ["--json"])
+    sql = leaf(verbs, "sql", run_sql, "print the SQL that creates the table, for a migration", [])
+    sql.add_argument(
+        "dialect", choices=("postgresql", "mysql", "sqlite"), help="use mysql for MariaDB"
+    )
     relay = leaf(
-        verbs, "relay", run_relay, "hand its jobs to the cluster, until a signal ends it",
+        verbs, "relay", run_relay, "run a relay, which submits committed jobs to the cluster until it is stopped",
         ["--nodes", "--key-file"],
     )  # fmt: skip
     listing = leaf(
-        verbs, "list", run_list, "list jobs that were refused, with the reason, and that wait",
+        verbs, "list", run_list, "list the jobs in the outbox: refused ones with the reason, then waiting ones",
         ["--json"],
     )  # fmt: skip
-    option(listing, "--limit", scope="outbox", type=int, default=100, help="how many (100)")
-    retry = leaf(verbs, "retry", run_retry, "give refused jobs another try", ["--json"])
+    option(
+        listing,
+        "--limit",
+        scope="outbox",
+        type=int,
+        default=100,
+        help="the maximum number of rows (100)",
+    )
+    retry = leaf(verbs, "retry", run_retry, "retry jobs that the cluster refused", ["--json"])
     for parser in (create, relay, listing, retry):
         parser.add_argument(
             "database",
             nargs="?",
-            help="such as postgresql://host/shop, or the alias of a database of Django "
-            f"[{ADDRESS}]",
+            help=(
+                "a database URL such as postgresql://host/shop, or a Django database alias "
+                f"[{ADDRESS}]"
+            ),
         )
-    retry.add_argument("ids", nargs="*", help="as `list` shows them; left out, all")
+    retry.add_argument(
+        "ids", nargs="*", help="the row ids, as `list` shows them (all refused jobs)"
+    )
 
 
 def _address(args: argparse.Namespace) -> str:
@@ -49,7 +62,7 @@ def _address(args: argparse.Namespace) -> str:
 
     address = args.database or bare(os.environ.get(ADDRESS, ""))
     if not address:
-        raise UsageError(f"name a database, here or in {ADDRESS}")
+        raise UsageError(f"name a database, as an argument or in {ADDRESS}")
     if "://" not in address:
         django_project.set_up()
     return str(address)
@@ -71,24 +84,24 @@ def _claims(args: argparse.Namespace) -> Claims:
 
 
 def run_create(args: argparse.Namespace) -> None:
-    """quorate outbox create"""
+    """Runs `quorate outbox create`."""
     from .table import create_table
 
     database = _database(args, creates=True)
     is_new = create_table(database)
-    text = "made the table" if is_new else "the table was there"
+    text = "created the table" if is_new else "the table already exists"
     print_done(args, f"{text}: {database.shown}", {"database": database.shown, "is_new": is_new})
 
 
 def run_sql(args: argparse.Namespace) -> None:
-    """quorate outbox sql"""
+    """Runs `quorate outbox sql`."""
     from .table import table_sql
 
     print(table_sql(args.dialect), end="")
 
 
 def run_relay(args: argparse.Namespace) -> None:
-    """quorate outbox relay"""
+    """Runs `quorate outbox relay`."""
     import asyncio
 
     from ...clients.texts.log_lines import configure
@@ -113,7 +126,7 @@ def run_relay(args: argparse.Namespace) -> None:
 
 
 def run_list(args: argparse.Namespace) -> None:
-    """quorate outbox list"""
+    """Runs `quorate outbox list`."""
     found: list[dict[str, Any]] = []
     with closing(_claims(args)) as claims:
         for row_id, job, age_seconds, status, error in claims.listing(args.limit):
@@ -129,7 +142,7 @@ def run_list(args: argparse.Namespace) -> None:
 
 
 def _fields_of(job: str) -> dict[str, Any]:
-    """None of a text that is no job, as when somebody has changed the row."""
+    """Returns the fields of a job, or an empty dict if the row is not a JSON object."""
     import msgspec
 
     try:
@@ -139,11 +152,13 @@ def _fields_of(job: str) -> dict[str, Any]:
 
 
 def run_retry(args: argparse.Namespace) -> None:
-    """quorate outbox retry"""
+    """Runs `quorate outbox retry`."""
     if args.database and args.database.isdecimal():  # the database is in the environment
         args.ids, args.database = [args.database, *args.ids], None
     if not all(each.isdecimal() for each in args.ids):
-        raise UsageError("the numbers of jobs stand behind the database: see `quorate outbox list`")
+        raise UsageError(
+            "give the database first, then numeric row ids as `quorate outbox list` shows them"
+        )
     with closing(_claims(args)) as claims:
         count = claims.retry([*map(int, args.ids)])
-    print_done(args, f"{count} jobs are tried again", {"count": count})
+    print_done(args, f"{count} jobs will be retried", {"count": count})

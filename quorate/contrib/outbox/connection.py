@@ -38,7 +38,7 @@ class Locked(DatabaseError):
 
 
 class Connection:
-    """Opens on first use, and again after an error. It blocks and belongs to one thread."""
+    """A blocking connection for one thread. It opens on first use, and reopens after an error."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -170,7 +170,8 @@ def _mysql_limits(is_mariadb: bool) -> str:
 
 
 def _is_lock_timeout(error: Exception) -> bool:
-    """PostgreSQL's lock_not_available, or MySQL's ER_LOCK_WAIT_TIMEOUT."""
+    """Returns whether the error is PostgreSQL's lock_not_available or MySQL's
+    ER_LOCK_WAIT_TIMEOUT."""
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     return state == "55P03" or error.args[:1] == (1205,)
 

@@ -28,9 +28,9 @@ EXAMPLES = "postgresql://host/shop, mysql://host/shop or sqlite:///shop.db"
 
 
 class Database(NamedTuple):
-    """`connect` gives a connection that commits each statement, unless a transaction is begun. It
-    belongs to the thread that asks. `shown` has no password in it. `role` is the PostgreSQL role
-    that each transaction assumes, if any."""
+    """A database that a relay can connect to. `connect` returns an autocommit connection for the
+    calling thread. `shown` is the address without its password. `role` is the PostgreSQL role that
+    each transaction assumes, if any."""
 
     dialect: Dialect
     connect: Callable[[], Any]
@@ -39,15 +39,16 @@ class Database(NamedTuple):
 
 
 def database_at(address: str, *, creates: bool = False) -> Database:
-    """Raises ValueError for what is no address, and QuorateError without a driver. `creates`: a
-    file of SQLite that is not there is made. In a project of Django an alias will do."""
+    """Returns the database for a URL or a Django alias. With `creates`, a missing SQLite file is
+    created. Raises ValueError for an invalid address, and QuorateError if no driver is
+    installed."""
     scheme, mark, _ = address.partition("://")
     if not mark and django_connections.are_used():
         found: Database = import_module("quorate.contrib.django.outbox").database_of(address)
         return found
-    dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy names the driver behind it
+    dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy appends +driver.
     if not mark or dialect is None:
-        raise ValueError(f"{masked(address)!r} is no address of a database: write {EXAMPLES}")
+        raise ValueError(f"{masked(address)!r} is not a database address: write {EXAMPLES}")
     if dialect is SQLITE:
         return _sqlite(address, creates)
     make = _postgresql if dialect is POSTGRESQL else _mysql
@@ -55,7 +56,8 @@ def database_at(address: str, *, creates: bool = False) -> Database:
 
 
 def _sqlite(address: str, creates: bool) -> Database:
-    """As SQLAlchemy writes it: three slashes before a relative path, four before another one."""
+    """Parses a SQLite URL as SQLAlchemy does: three slashes before a relative path, four before an
+    absolute one."""
     path = unquote(address.partition("://")[2].partition("?")[0])
     if not path.startswith("/") or path in ("/", "/:memory:"):
         raise ValueError(f"{address!r} names no file: write sqlite:///shop.db")
@@ -73,16 +75,17 @@ def _sqlite(address: str, creates: bool) -> Database:
 
 
 def of_sqlite(connection: Any) -> Any:
-    """The connection of a driver as a relay needs it; so do the next two."""
+    """Configures a SQLite connection for a relay."""
     connection.isolation_level = None
-    # A claim that a power cut undoes would have its jobs submitted twice.
+    # If a power cut undid a claim, its jobs would be submitted twice.
     connection.execute("PRAGMA synchronous = FULL")
-    connection.execute("PRAGMA busy_timeout = 0")  # see `patience`
+    connection.execute("PRAGMA busy_timeout = 0")  # We retry in `execute_patiently`.
     return connection
 
 
 def of_postgresql(connection: Any) -> Any:
-    """Sets nothing in the server's session, which a pooler may share with the application."""
+    """Enables autocommit. It sets nothing in the server's session, which a pooler may share with
+    the application."""
     connection.autocommit = True
     return connection
 
@@ -96,7 +99,7 @@ def of_mysql(connection: Any) -> Any:
 
 
 def mysql_timeouts() -> dict[str, int]:
-    """Arguments of `connect` with which both MySQL drivers give up on a silent server."""
+    """Returns the `connect` arguments that make both MySQL drivers time out on a silent server."""
     seconds = ceil(limits.SILENCE_SECONDS)
     return {"connect_timeout": CONNECT_SECONDS, "read_timeout": seconds, "write_timeout": seconds}
 
@@ -122,7 +125,7 @@ def _postgresql(rest: str) -> Callable[[], Any]:
 
 
 def _check_postgresql(address: str, driver: str) -> None:
-    """A relay would retry a malformed address for ever, so this raises ValueError at the start."""
+    """Raises ValueError for a malformed address, which a relay would otherwise retry forever."""
     try:
         if driver == "psycopg":
             import_module("psycopg.conninfo").conninfo_to_dict(address)

@@ -1,4 +1,4 @@
-"""Submits a batch of the outbox, and reads what the cluster made of it."""
+"""Submits a claimed batch to the cluster, and turns the response into an `Outcome`."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from .lanes import route_of
 from .writing import as_written
 
 NUMBER_HEADER = "X-Quorate-Key-Number"
-SETTLED = "idempotency_mismatch"  # the cluster has later batches of the same relay
+SETTLED = "idempotency_mismatch"  # The cluster already has later batches of this relay.
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 FORBIDDEN = 403
 MAY_BE_THE_JOBS = (FORBIDDEN, 429, 500)  # statuses after which a batch of other jobs may succeed
 UNREADABLE = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 SMALLER = "keep the data in a table of this database, and submit its key"
-NEAR_SECONDS = 60  # by which clocks may differ
+NEAR_SECONDS = 60  # Allowance for clock skew.
 TIMES = ('"delay_seconds"', '"run_at"')
 
 _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
@@ -36,7 +36,7 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 async def hand_over(transport: Transport, claim: Claim) -> Outcome:
-    """Raises QuorateError if the same batch has to be sent again later."""
+    """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
     try:
         answer, is_whole = await _submit(transport, claim.batch, claim.rows)
@@ -53,7 +53,7 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
         try:
             answer, is_whole = await _submit(transport, claim.batch, ())
         except QuorateError:
-            raise error from None  # which says more about what is wrong
+            raise error from None  # The first error is more informative.
         if not answer.ids:
             return _after_refusal(claim, error, is_invalid)._replace(
                 is_whole=is_whole, seconds=seconds
@@ -62,7 +62,7 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
 
 
 def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
-    """The cluster, or a proxy before it, has refused the batch as a whole."""
+    """Returns the outcome of a batch that the cluster, or a proxy, has refused as a whole."""
     first, ids = claim.rows[0], [row.id for row in claim.rows]
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
     if len(ids) == 1 and (is_invalid or is_forbidden):
@@ -82,7 +82,7 @@ def _forbids_queue(detail: str, row: Row) -> bool:
 async def _submit(
     transport: Transport, batch: str, rows: Sequence[Row]
 ) -> tuple[BatchAnswer, bool]:
-    """The answer, and whether batches are taken whole."""
+    """Sends the batch. Returns the response, and whether the cluster accepts batches atomically."""
     body = as_written(f"[{','.join(map(text_now, rows))}]").encode()
     response = await transport.request(
         "POST",
@@ -93,7 +93,7 @@ async def _submit(
     )
     is_whole = NUMBER_HEADER in response.headers
     if not is_whole:
-        _tell_short_memory()
+        _warn_of_old_feature_level()
     try:
         return _decode_answer(response.body), is_whole
     except msgspec.MsgspecError as error:
@@ -121,16 +121,16 @@ def _outcome_of(claim: Claim, answer: BatchAnswer) -> Outcome:
 
 
 def text_now(row: Row) -> str:
-    """What a job says of time was said when it was written."""
+    """Returns the job's JSON, with its delay reduced by the time that it spent in the outbox."""
     try:
         _one_of(row.job)
-    except UNREADABLE:  # somebody has changed it; as two values it would be two jobs
+    except UNREADABLE:  # An edited row could otherwise be read as two jobs.
         return "null"
     if not any(name in row.job for name in TIMES):
         return row.job
     try:
         return _timed(row)
-    except UNREADABLE:  # the cluster says what is wrong with it
+    except UNREADABLE:  # The cluster will report the error.
         return row.job
 
 
@@ -153,8 +153,9 @@ def _timed(row: Row) -> str:
 
 
 @cache
-def _tell_short_memory() -> None:
+def _warn_of_old_feature_level() -> None:
     logger.warning(
-        "the cluster remembers for a day which batches it has: after a longer outage jobs may be "
-        "submitted twice. `quorate cluster upgrade` ends that"
+        "at its feature level, the cluster remembers submitted batches for only a day, "
+        "so a longer outage may submit jobs twice. Run `quorate cluster upgrade` to fix "
+        "this"
     )

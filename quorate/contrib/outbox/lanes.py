@@ -65,7 +65,8 @@ class Route(NamedTuple):
 
 
 def route_of(job: str) -> Route:
-    """A row that is not a valid job has no key. The cluster will say what is wrong with it."""
+    """Returns the route of a job's JSON. An invalid job gets no key, and the cluster will refuse
+    it."""
     try:
         fields = _decode(job)
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -81,23 +82,24 @@ def _digest(text: str, size: int) -> str:
 
 
 def is_lane(name: str) -> bool:
-    """Names from the table become part of statements, so they are checked first."""
+    """Returns whether the name is a valid lane. Names from the table are put into SQL
+    statements."""
     return re.fullmatch(rf"{re.escape(WAITING)}[0-9a-f]+\.", name) is not None
 
 
 def end_of(prefix: str) -> str:
-    """The first name after all names with this prefix, which ends in a dot."""
+    """Returns the first name that sorts after all names with this prefix, which ends in a dot."""
     return f"{prefix[:-1]}/"
 
 
 def starts_with(prefix: str) -> str:
-    """A condition on `batch` that the index can answer."""
+    """Returns an SQL prefix condition on `batch` that can use the index."""
     return f"batch >= '{prefix}' AND batch < '{end_of(prefix)}'"
 
 
 class Lane:
-    """How one relay retries one queue. The batch size halves with each refusal and doubles with
-    each success. When even a single job is refused, the relay pauses this lane."""
+    """One relay's retry backoff for one queue. The batch size halves with each refusal and doubles
+    with each success. When even a single job is refused, the relay pauses this lane."""
 
     def __init__(self, rows_max: int = 1) -> None:
         self.rows_max = rows_max

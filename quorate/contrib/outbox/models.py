@@ -1,6 +1,6 @@
-"""The table of the outbox among the models of an application that uses SQLAlchemy.
+"""Declares the outbox table in the metadata of a SQLAlchemy application.
 
-Alembic drops what stands in the database and not among the models, with the jobs that wait there.
+Without it, Alembic would drop the table as unknown, together with its waiting jobs.
 """
 
 from __future__ import annotations
@@ -43,7 +43,14 @@ def _now(element: _Now, compiler: Any, **options: Any) -> str:
 
 
 def outbox_table(metadata: MetaData) -> Table:
-    """Adds it, the same as `table_sql` makes."""
+    """Adds the outbox table to SQLAlchemy metadata, with the same schema as `table_sql`.
+
+    Args:
+        metadata: The metadata of the models in the outbox's database.
+
+    Returns:
+        The table. If the metadata already has it, that table is returned.
+    """
     if (found := metadata.tables.get(TABLE)) is not None:
         return found
     moment = TIMESTAMP(timezone=True).with_variant(mysql.TIMESTAMP(fsp=6), "mysql", "mariadb")

@@ -1,8 +1,7 @@
-"""Waits for the lock of a SQLite database.
+"""Retries a statement until a SQLite database is unlocked.
 
-SQLite itself looks for it ever more seldom, down to ten times a second. A program that writes one
-transaction after the other leaves it free for a tenth of a millisecond in between, and a relay
-would not get a turn for seconds.
+SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
+frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS, PAUSE_GROWS = 0.000_05, 0.005, 1.01
 
 
 def execute_patiently(cursor: Any, statement: str, values: Sequence[Any]) -> None:
-    """A statement that finds the database locked has done nothing."""
+    """Executes a statement, retrying while the database is locked. A locked attempt has no
+    effect."""
     give_up_at, pause_seconds = time.monotonic() + PATIENCE_SECONDS, PAUSE_MIN_SECONDS
     while True:
         try:

@@ -1,7 +1,7 @@
-"""A relay: hands the jobs that committed transactions have left in a database to the cluster.
+"""The relay, which submits the committed jobs of an outbox to the cluster.
 
-Any number may serve one database. Each batch is submitted under its own name as idempotency key, so
-that whoever dies at whatever point leaves what another relay can do again.
+Any number of relays may serve one database. A batch's name is its idempotency key, so if a relay
+dies at any point, another can safely resend its batch.
 """
 
 from __future__ import annotations
@@ -30,25 +30,31 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS = 0.002, 0.1
-QUIET_SHARE = 0.1  # of the time without a job, as which the pause grows
-LOOK_EVERY_SECONDS = 5.0  # for what other relays have left, and for a backlog
+QUIET_SHARE = 0.1  # The polling pause is this share of the idle time.
+LOOK_EVERY_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog.
 TOLD_EVERY_SECONDS = 60.0
 OLD_SECONDS = 10.0
-RETRY_SECONDS = 2.0  # of one call: the relay itself goes on for ever
-LAST_SECONDS = 3.0  # for the batch under way when the relay is stopped
+RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
+LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
 CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
 TROUBLE_PAUSE_MIN_SECONDS, TROUBLE_PAUSE_MAX_SECONDS = 0.1, 5.0
 
 
 class Relay:
-    """Hands jobs from the outbox of one database to the cluster.
+    """Submits the jobs in the outbox of one database to the cluster.
 
-    `async with Relay("postgresql://localhost/shop", app):` serves beside other work of the loop,
-    `with` does so in a thread of its own, and `start` until the program ends. `await relay.run()`
-    serves until `stop`.
+    `async with Relay("postgresql://localhost/shop", app):` runs it on the current event loop.
+    `with` and `start` run it in a background thread. `await relay.run()` runs it until `stop`.
 
-    `database`: its address, or the alias of a database of Django.
-    `nodes`, `key`: default those of the application, then as for a client.
+    Args:
+        database: A database URL, or the alias of a Django database.
+        app: The application whose nodes and API key are the defaults.
+        nodes: The node addresses. The default is the application's, then that of `Client`.
+        key: The API key, with the same defaults.
+
+    Raises:
+        ValueError: The database address is invalid.
+        QuorateError: No driver for the database is installed.
     """
 
     def __init__(
@@ -68,7 +74,7 @@ class Relay:
         self._task: asyncio.Task[None] | None = None
         self._thread: LoopThread | None = None
         self._name, self._count = uuid4().hex, 0
-        self._told_at = self._look_at = 0.0
+        self._logged_at = self._check_at = 0.0
         self._unsettled = ""  # a batch that this relay may have claimed, and has no outcome for
         self._full: dict[str, str] = {}  # the queues that were reported as waiting, by their lanes
 
@@ -82,7 +88,7 @@ class Relay:
         return Client(nodes, key=key, retry_seconds=RETRY_SECONDS)
 
     async def run(self) -> None:
-        """Serves until `stop`."""
+        """Relays jobs until `stop` is called."""
         client, threads = self._client(), JobThreads(threads_max=1)
         loop = asyncio.get_running_loop()
         waking.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
@@ -102,15 +108,17 @@ class Relay:
             await client.close()
 
     def _close(self) -> None:
-        """Later jobs of the same keys wait for an unsettled batch, so it is passed on at once."""
+        """Closes the connection. An unsettled batch is released first, as later jobs may wait for
+        it."""
         if self._unsettled and self._is_stopped.is_set():
             with suppress(Exception):  # then the claim expires by itself
                 self._claims.abandon(self._unsettled)
         self._claims.close()
 
     def stop(self) -> None:
-        """`run` returns once the last batch is booked, or after a few seconds: then another relay
-        does that. After `start` this waits for it."""
+        """Stops the relay. `run` returns once the last batch is recorded, or after a few seconds,
+        in which case another relay takes that batch over. After `start`, this call blocks until
+        then."""
         if self._thread is None:
             self._end()
             return
@@ -136,11 +144,12 @@ class Relay:
         await self._task
 
     def start(self) -> Self:
-        """Serves in a thread until `stop` or the end of the program, for those without an event
-        loop."""
+        """Runs the relay in a background thread until `stop` or the program's exit, and returns
+        it."""
         self._thread = LoopThread(self.__aexit__)
         self._thread.run(self.__aenter__())
-        atexit.register(self.stop)  # before that of the thread, which would cancel the last batch
+        # Runs before the thread's handler, which would cancel the batch.
+        atexit.register(self.stop)
         return self
 
     def __enter__(self) -> Self:
@@ -152,11 +161,11 @@ class Relay:
     async def _serve(self, client: Client, call: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
-        rows_max, trouble = 1, Trouble(self)  # until the cluster is known to take batches whole
+        rows_max, trouble = 1, Trouble(self)  # One row, until batches are known to be atomic.
         busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: Claim | None = None
-            is_late = loop.time() >= self._look_at or bool(self._unsettled)
+            is_late = loop.time() >= self._check_at or bool(self._unsettled)
             try:
                 if outcome is not None and (is_late or self._is_stopped.is_set()):
                     await call(self._claims.book, outcome)
@@ -174,8 +183,8 @@ class Relay:
             except Exception as error:  # whatever a driver raises
                 if self._is_stopped.is_set():
                     return
-                # A claim may have been committed that this relay does not know of. Whoever takes it
-                # over must not find a later one of the same name in the cluster.
+                # A claim may have been committed without our knowing. Use a new name, so that the
+                # relay that takes it over does not find a later batch of ours in the cluster.
                 self._name, self._count = uuid4().hex, 0
                 if isinstance(error, Locked):
                     # The lock may never be released. The batch is taken over when it is.
@@ -183,7 +192,7 @@ class Relay:
                 await self._pause(trouble.of("the database", error))
                 continue
             if claim is None:
-                self._tell_drained()
+                self._log_drained()
                 if self._claims.has_moved or await self._rest(
                     (loop.time() - busy_at) * QUIET_SHARE
                 ):
@@ -193,60 +202,62 @@ class Relay:
             self._unsettled = ""
             if outcome.is_parted:
                 rows_max = len(claim.rows) // 2
-            else:  # of a part that is taken while its answer is lost, nobody could tell which it is
+            # If a batch is not atomic and its response is lost, its accepted part is unknown.
+            else:
                 rows_max = min(rows_max * 2, self.rows_max) if outcome.is_whole else 1
             busy_at = loop.time()
 
     async def _take_over(self, call: Callable[..., Any]) -> Claim | None:
-        """Looks for a batch that a relay has left behind. After an error, that may be this one."""
+        """Claims an abandoned batch, if there is one. After an error, it may be this relay's
+        own."""
         if self._unsettled:
             await call(self._claims.abandon, self._unsettled)
             self._unsettled = ""
         # Set first, so that new rows get their turn even if taking over keeps failing.
-        self._look_at = asyncio.get_running_loop().time() + LOOK_EVERY_SECONDS
+        self._check_at = asyncio.get_running_loop().time() + LOOK_EVERY_SECONDS
         claim: Claim | None = await call(self._claims.take_over)
         if claim is None:
-            await self._tell_backlog(call)
+            await self._log_backlog(call)
         else:
-            self._look_at = 0.0  # there may be more of them
+            self._check_at = 0.0  # there may be more of them
         return claim
 
     async def _hand_over(self, client: Client, claim: Claim, trouble: Trouble) -> Outcome:
-        """Until the cluster has answered."""
+        """Submits a batch, retrying until the cluster gives an outcome."""
         while True:
             try:
                 outcome = await hand_over(client.transport, claim)
-            except Exception as error:  # also of a proxy that answers anything
+            except Exception as error:  # A proxy may respond with anything.
                 await self._pause(trouble.of("the cluster", error))
                 continue
             trouble.is_over()
             for row_id, reason in outcome.refused.items():
-                told = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
-                logger.error(told, self, row_id, reason)
+                message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
+                logger.error(message, self, row_id, reason)
             if outcome.no_room and len(claim.rows) == 1:
                 route = route_of(claim.rows[0].job)
                 if route.lane not in self._full:
                     self._full[route.lane] = route.queue
-                    told = "%r: jobs for queue %r wait in the outbox: %s"
-                    logger.warning(told, self, route.queue, outcome.no_room)
+                    message = "%r: jobs for queue %r wait in the outbox: %s"
+                    logger.warning(message, self, route.queue, outcome.no_room)
             return outcome
 
-    def _tell_drained(self) -> None:
+    def _log_drained(self) -> None:
         for lane in [each for each in self._full if not self._claims.is_waiting(each)]:
             logger.warning("%r: jobs for queue %r no longer wait", self, self._full.pop(lane))
 
-    async def _tell_backlog(self, call: Callable[..., Any]) -> None:
+    async def _log_backlog(self, call: Callable[..., Any]) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._told_at < TOLD_EVERY_SECONDS:
+        if now - self._logged_at < TOLD_EVERY_SECONDS:
             return
         count, oldest_seconds = await call(self._claims.backlog)
         if oldest_seconds > OLD_SECONDS:
-            self._told_at = now
-            told = "%r: %s jobs wait, the oldest for %d s"
-            logger.warning(told, self, count, oldest_seconds)
+            self._logged_at = now
+            message = "%r: %s jobs wait, the oldest for %d s"
+            logger.warning(message, self, count, oldest_seconds)
 
     async def _rest(self, seconds: float) -> bool:
-        """Until the next look; whether something was written in this process meanwhile."""
+        """Sleeps until the next poll. Returns whether this process wrote a job meanwhile."""
         with suppress(TimeoutError):
             async with asyncio.timeout(min(max(seconds, PAUSE_MIN_SECONDS), PAUSE_MAX_SECONDS)):
                 await self._is_woken.wait()
@@ -263,24 +274,24 @@ class Relay:
 
 
 class Trouble:
-    """Says once what is wrong, and once that it is over; the pauses grow meanwhile."""
+    """Logs the start and the end of an outage once each, and computes the retry backoff."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
         self._pause_seconds = 0.0
 
     def of(self, whose: str, error: Exception) -> float:
-        """How long to wait before it is tried again."""
+        """Records an error, and returns the seconds to wait before the retry."""
         if not self._pause_seconds:
-            told = " ".join(str(error).split()) or type(error).__name__
-            logger.warning("%r waits for %s: %s", self._relay, whose, told)
+            message = " ".join(str(error).split()) or type(error).__name__
+            logger.warning("%r waits for %s: %s", self._relay, whose, message)
         longer = max(self._pause_seconds * 2, TROUBLE_PAUSE_MIN_SECONDS)
         self._pause_seconds = min(longer, TROUBLE_PAUSE_MAX_SECONDS)
         return self._pause_seconds
 
     def is_over(self) -> None:
         if self._pause_seconds:
-            logger.warning("%r goes on", self._relay)
+            logger.warning("%r has recovered", self._relay)
         self._pause_seconds = 0.0
 
 

@@ -48,7 +48,8 @@ def executor_of(given: Any) -> Any:
 
 
 def _declared_bind(binds: dict[Any, Any]) -> Any:
-    """The bind of the table itself, or else the one bind of the models in its metadata."""
+    """Returns the bind of the outbox table, or else the single bind of the models in its
+    metadata."""
     found = set()
     for key, bind in binds.items():
         if isinstance(key, sqlalchemy.Table) and key.name == TABLE:
@@ -83,7 +84,7 @@ def _routed_bind(session: Session) -> Any:
 
 
 def _models_by_bind(session: Session, tables: list[sqlalchemy.Table]) -> dict[Any, str]:
-    """For each database that gets models of these tables' metadata, the name of one such model."""
+    """Maps each bind that stores models of these tables' metadata to the name of one such model."""
     metadata = {table.metadata for table in tables}
     # SQLAlchemy has no public way from a MetaData to its mapped classes.
     mappers: list[Mapper[Any]] = [

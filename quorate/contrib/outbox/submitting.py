@@ -1,4 +1,4 @@
-"""Submits jobs into the outbox of a database, in place of the cluster."""
+"""Submits jobs to the outbox of a database instead of directly to the cluster."""
 
 from __future__ import annotations
 
@@ -22,21 +22,34 @@ _decode = msgspec.json.Decoder(WholeRequest).decode
 
 
 async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
-    """Raises what can be known now: ValidationError, and whatever the database does."""
+    """Writes jobs to the outbox, inside the connection's open transaction.
+
+    Args:
+        requests: The jobs to write.
+        connection: An async or blocking connection, a SQLAlchemy session or a Django alias.
+
+    Returns:
+        One `Written` handle per job. These jobs have no ids yet.
+
+    Raises:
+        ValidationError: A job is invalid.
+        OutboxMissing: The database has no outbox table. Other driver errors pass through.
+        TypeError: The connection is not supported.
+    """
     await write(connection, _checked(requests))
     wake_relays()
     return [written(request.name) for request in requests]
 
 
 def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
-    """`submit` for code without an event loop, in the thread of its caller."""
+    """Writes jobs to the outbox like `submit`, but blocks, and needs a blocking connection."""
     write_sync(connection, _checked(requests))
     wake_relays()
     return [written_sync(request.name) for request in requests]
 
 
 def _checked(requests: Sequence[JobRequest]) -> Sequence[bytes]:
-    """Their texts. What the cluster refuses later, nobody hears who could mend it."""
+    """Validates and encodes the jobs now, because the caller will not see a later refusal."""
     texts = [*map(secret.resolved, texts_of(requests))]
     for request, text in zip(requests, texts, strict=True):
         try:

@@ -1,4 +1,4 @@
-"""The table `quorate_outbox`: how it is made, and how each kind of database speaks of it.
+"""The table `quorate_outbox`: its schema, and the SQL dialect of each supported database.
 
 A row is a job that was written in a transaction of the application. `lanes` lists the states that
 the column `batch` can hold.
@@ -22,8 +22,8 @@ DIALECTS = ("postgresql", "mysql", "sqlite")
 
 
 class Dialect(Struct, frozen=True):
-    """`now` is the clock of the database, `age` how many seconds ago a moment was. `begin` opens a
-    transaction that will write."""
+    """The SQL that differs between databases. `mark` is the parameter placeholder, `begin` opens a
+    write transaction, `now` reads the clock, and `age` gives the seconds since a timestamp."""
 
     name: str
     mark: str
@@ -31,8 +31,8 @@ class Dialect(Struct, frozen=True):
     now: str
     age: str
     lock: str = " FOR UPDATE SKIP LOCKED"
-    rows_max: int = 1_000  # of a batch
-    keeps_deleted: bool = True  # until nobody can see them any more
+    rows_max: int = 1_000  # per batch
+    keeps_deleted: bool = True  # Deleted rows stay while a snapshot can see them (MVCC).
 
     def age_of(self, column: str) -> str:
         return self.age.format(column)
@@ -59,7 +59,7 @@ SQLITE = Dialect(
     "strftime('%Y-%m-%d %H:%M:%f', 'now')",
     "(julianday('now') - julianday({})) * 86400.0",
     lock="",
-    rows_max=250,  # as nobody else can write meanwhile
+    rows_max=250,  # Smaller, because the relay blocks all other writers.
     keeps_deleted=False,
 )
 
@@ -104,15 +104,21 @@ CREATE INDEX {TABLE}_batch ON {TABLE} (batch, id);
 
 
 def table_sql(dialect: str) -> str:
-    """The statements that make the table, for a migration: of `postgresql`, `mysql` (MariaDB, too)
-    or `sqlite`. Raises ValueError."""
+    """Returns the SQL statements that create the outbox table, for a migration.
+
+    Args:
+        dialect: `postgresql`, `mysql` (also for MariaDB) or `sqlite`.
+
+    Raises:
+        ValueError: The dialect is unknown.
+    """
     if dialect not in _SQL:
-        raise ValueError(f"{dialect!r} is none of {', '.join(DIALECTS)}")
+        raise ValueError(f"{dialect!r} is not one of {', '.join(DIALECTS)}")
     return _SQL[dialect]
 
 
 def create_table(database: Database) -> bool:
-    """Returns whether the table is new. Raises DatabaseError."""
+    """Creates the table unless it exists, and returns whether it is new. Raises DatabaseError."""
     from .connection import Connection
 
     with closing(Connection(database)) as connection:
@@ -127,26 +133,28 @@ def create_table(database: Database) -> bool:
 
 
 class DatabaseError(QuorateError):
-    """What the driver of a database has said."""
+    """An error from the database driver."""
 
     code = "database"
 
 
 class OutboxMissing(DatabaseError):
-    """The database has no table for the jobs of its transactions."""
+    """The database has no outbox table."""
 
     code = "outbox_missing"
 
     def __init__(self) -> None:
         super().__init__(
-            f"this database has no table {TABLE}: `quorate outbox create URL` makes it, `quorate "
-            "outbox sql postgresql` (or mysql, sqlite) prints it for a migration. Projects of "
-            "Django have that: add 'quorate.django' to INSTALLED_APPS, and migrate"
+            f"this database has no table {TABLE}: create it with `quorate outbox create "
+            "URL`, or print its SQL for a migration with `quorate outbox sql postgresql` "
+            "(or mysql, sqlite). In a Django project, add 'quorate.django' to "
+            "INSTALLED_APPS, and migrate"
         )
 
 
 def lacks_table(error: BaseException) -> bool:
-    """Whether a driver says so. Each has classes of its own, and all name the table."""
+    """Returns whether a driver's error means that the table is missing. It matches the text,
+    because each driver has its own exception classes."""
     text = str(error)
     return TABLE in text and any(
         each in text for each in ("no such table", "does not exist", "doesn't exist")
@@ -154,7 +162,7 @@ def lacks_table(error: BaseException) -> bool:
 
 
 def told(error: Exception) -> QuorateError:
-    """The same in our words."""
+    """Converts a driver's exception to a QuorateError."""
     if isinstance(error, QuorateError):
         return error
     if lacks_table(error):

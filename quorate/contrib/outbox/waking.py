@@ -1,4 +1,4 @@
-"""Relays hear of what is written in their own process, so that they look for its commit soon."""
+"""Wakes the relays of this process when it writes a job, so that they poll for its commit soon."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _wakers: dict[object, Callable[[], object]] = {}
 
 
 def listen(relay: object, wake: Callable[[], object]) -> None:
-    """`wake` is called by any thread."""
+    """Registers a relay. `wake` may be called from any thread."""
     _wakers[relay] = wake
 
 

@@ -1,7 +1,8 @@
-"""Writes jobs into the outbox through a connection of the user's, within the transaction that is
-open there. Nothing is committed here.
+"""Inserts jobs into the outbox through the user's connection, inside its open transaction.
+Nothing is committed here.
 
-A connection is known by the package of its class, so that no driver is imported for it.
+The driver is recognised by the package of the connection's class, so that none has to be
+imported.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 from ...clients.texts.masking import masked
 from .table import TABLE, OutboxMissing, lacks_table
 
-ROWS_AT_ONCE = 100  # of one statement: old releases of SQLite take 999 values
+ROWS_AT_ONCE = 100  # Per statement: old SQLite releases allow only 999 parameters.
 logger = logging.getLogger("quorate.outbox")
 _NOT_ASCII = re.compile(r"[^\0-\x7f]")
 _ESCAPE = re.compile(
@@ -27,7 +28,7 @@ _ESCAPE = re.compile(
 )
 
 Parameters = list[Any]
-# Drivers by their packages, with the mark that stands for a value.
+# Maps each driver's package to its parameter placeholder.
 DRIVERS = {
     "sqlite3": "?",
     "aiosqlite": "?",
@@ -47,23 +48,24 @@ TAKES = (
 
 
 def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
-    """Raises TypeError for what is no connection, and whatever its driver does."""
+    """Inserts jobs through a blocking connection. Raises TypeError for any other object, and lets
+    driver errors pass through."""
     connection, driver = _known(connection)
     if _is_async(connection, driver):
         raise TypeError(f"this connection of {driver} is async: write `await task.submit(...)`")
-    with _telling():
+    with _translating_errors():
         for statement, values in _statements(driver, jobs):
             _execute(connection, driver, statement, values)
     _warn_if_alone(connection, driver)
 
 
 async def write(connection: Any, jobs: Sequence[bytes]) -> None:
-    """The same, through an async connection or a blocking one."""
+    """Inserts jobs through an async or a blocking connection."""
     connection, driver = _known(connection)
     if not _is_async(connection, driver):
         write_sync(connection, jobs)
         return
-    with _telling():
+    with _translating_errors():
         for statement, values in _statements(driver, jobs):
             await _execute_async(connection, driver, statement, values)
     _warn_if_alone(connection, driver)
@@ -95,7 +97,7 @@ def _warn_once(driver: str) -> None:
 
 
 def _known(connection: Any) -> tuple[Any, str]:
-    """The connection, and the package that it is of."""
+    """Returns the connection, with a Django alias resolved, and the package name of its driver."""
     if isinstance(connection, str):
         if "://" in connection or find_spec("django") is None:
             raise TypeError(f"outbox takes {TAKES}, not {masked(connection)!r}")
@@ -132,13 +134,13 @@ def _statements(driver: str, jobs: Sequence[bytes]) -> Iterator[tuple[str, Param
 
 
 def as_ascii(job: bytes) -> str:
-    """The same JSON, which any database and any connection can hold, whatever its encoding."""
+    """Escapes non-ASCII characters in JSON, so that a database of any encoding can store it."""
     text = job.decode()
     return text if text.isascii() else _NOT_ASCII.sub(_escaped, text)
 
 
 def as_written(job: str) -> str:
-    """The other way, as the cluster counts the bytes of what it gets."""
+    """Reverses `as_ascii`, so that the escapes do not count against the cluster's size limits."""
     return _ESCAPE.sub(_unescaped, job) if "\\u" in job else job
 
 
@@ -193,7 +195,7 @@ def _named(statement: str, values: Parameters) -> tuple[Any, dict[str, Any]]:
 
 
 @contextmanager
-def _telling() -> Iterator[None]:
+def _translating_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # each driver has classes of its own

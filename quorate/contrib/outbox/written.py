@@ -1,4 +1,4 @@
-"""What a submission into the outbox returns."""
+"""The placeholder handles that a submission to the outbox returns."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ R = TypeVar("R")
 
 
 class NotSubmitted(QuorateError):
-    """The job is in the outbox: the cluster gets it once its transaction has committed."""
+    """The job is only in the outbox. The cluster receives it after its transaction commits."""
 
     code = "not_submitted"
 
 
 class Written(Handle[R]):
-    """A job that stands in a table of the user's database. It has no id, and nobody can tell
-    whether its transaction will commit, so all that a handle can be asked raises NotSubmitted."""
+    """The handle of a job in the outbox. The job has no id yet and its transaction may roll back,
+    so every query or action on the handle raises NotSubmitted."""
 
     name: str = ""
 
@@ -32,8 +32,9 @@ class Written(Handle[R]):
 
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise NotSubmitted(
-            f"the job of {self.name} is in the outbox: it begins once the transaction has "
-            "committed, and has no id before. Give it a `key`, and the cluster finds it by that"
+            f"the job of {self.name} is in the outbox: it is submitted once the "
+            "transaction has committed, and has no id until then. To find it later, "
+            "submit it with a `key`"
         )
 
     job = status = why = events = cancel = wait = result = reading = cast(
@@ -42,7 +43,7 @@ class Written(Handle[R]):
 
 
 class _Nothing:
-    """In place of the thread that would wait for answers."""
+    """A stand-in for the event loop thread of a `SyncHandle`, which is never needed here."""
 
     def run(self, work: Any) -> NoReturn:
         raise AssertionError("nothing of a written job can be waited for")
@@ -51,10 +52,10 @@ class _Nothing:
 
 
 def written(name: str) -> Written[Any]:
-    """A job of this task, now that it is written."""
+    """Returns the handle for a job of this task that was written to the outbox."""
     return Written(cast("Client", None), "", name=name)
 
 
 def written_sync(name: str) -> SyncHandle[Any]:
-    """The same for code without an event loop."""
+    """Returns the blocking handle for a job of this task that was written to the outbox."""
     return SyncHandle(written(name), cast(LoopThread, _Nothing()))

@@ -51,7 +51,7 @@ async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
     (queue,) = held.queues
     assert (queue.waiting_jobs, queue.held_by, queue.empty_at) == (1, "no_worker", None)
     assert not any("other" in text for text in queue.unsure)
-    assert "nobody can know" not in lines(held)[0]
+    assert "cannot predict" not in lines(held)[0]
     assert lines(misspelt)[0] == lines(found)[0]  # a job that no worker takes holds no slot
 
 

@@ -96,7 +96,7 @@ async def test_a_connection_that_goes_silent_with_locks_is_replaced(
         async with Relay(proxy.address, shop.app):
             await shop.emptied()
     assert await shop.arrived() == [*range(5)]
-    assert "did not answer within 1 s" in caplog.text and "goes on" in caplog.text
+    assert "did not answer within 1 s" in caplog.text and "has recovered" in caplog.text
 
 
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)

@@ -1,4 +1,4 @@
-"""The table of the outbox, in each database that may have it, and the permissions of the admin."""
+"""Creates the outbox table in each supported database, and the admin's permissions for jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...outbox.table import DIALECTS, TABLE, table_sql
 
 
 def create(apps: Any, schema_editor: Any) -> None:
-    """Nothing where it exists, as `quorate outbox create` may have made it."""
+    """Creates the table, unless `quorate outbox create` has already done so."""
     connection = schema_editor.connection
     if connection.vendor not in DIALECTS or TABLE in connection.introspection.table_names():
         return
@@ -26,7 +26,7 @@ def remove(apps: Any, schema_editor: Any) -> None:
 class Migration(migrations.Migration):
     initial = True
     operations: ClassVar[list[Any]] = [
-        migrations.RunPython(create, remove, atomic=False),  # MySQL has no other way
+        migrations.RunPython(create, remove, atomic=False),  # MySQL has no transactional DDL.
         migrations.CreateModel(
             "Job",
             [("id", models.BigIntegerField(primary_key=True, serialize=False))],

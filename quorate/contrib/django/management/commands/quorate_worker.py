@@ -22,13 +22,13 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--backend", help="the cluster of this entry of TASKS (default, or the only one)"
+            "--backend", help="the entry of TASKS whose cluster to use (default, or the only one)"
         )
         parser.add_argument(
             "--reload",
             action=argparse.BooleanOptionalAction,
             default=settings.DEBUG,
-            help="start anew when a Python file changes (as DEBUG is)",
+            help="restart when a Python file changes (on if DEBUG is)",
         )
         common_options(parser, ["--nodes", "--key-file"])
         worker.add_options(parser)
