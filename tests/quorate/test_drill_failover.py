@@ -141,7 +141,7 @@ async def test_a_leader_that_does_not_come_back_is_told(
 
     monkeypatch.setattr(Cluster, "transfer_leadership", refuse)
     monkeypatch.setattr(failover, "BACK_SECONDS", 0.1)
-    monkeypatch.setattr(failover, "AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(failover, "RESTART_SECONDS", 0.1)
     drill = make("printf n2 > leads", "true")
     await drill.kill()
     assert "n1 is not up" in str(await drill.fail_back())
@@ -157,7 +157,7 @@ async def test_a_node_that_was_taken_for_running_is_started_once_more(
         self.leads.write_text(to)
 
     monkeypatch.setattr(Cluster, "transfer_leadership", to_a_running_one)
-    monkeypatch.setattr(failover, "AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(failover, "RESTART_SECONDS", 0.1)
     drill = make("printf n2 > leads", "test -e asked && touch runs; touch asked")
     await drill.kill()
     await drill.fail_back()

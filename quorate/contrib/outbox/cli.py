@@ -27,11 +27,11 @@ def add(verbs: Commands) -> None:
         "dialect", choices=("postgresql", "mysql", "sqlite"), help="use mysql for MariaDB"
     )
     relay = leaf(
-        verbs, "relay", run_relay, "run a relay, which submits committed jobs to the cluster until it is stopped",
+        verbs, "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
         ["--nodes", "--key-file"],
     )  # fmt: skip
     listing = leaf(
-        verbs, "list", run_list, "list the jobs in the outbox: refused ones with the reason, then waiting ones",
+        verbs, "list", run_list, "list refused jobs with their reasons, then waiting jobs",
         ["--json"],
     )  # fmt: skip
     option(

@@ -69,7 +69,7 @@ async def test_a_job_exists_exactly_if_its_transaction_has_committed(
         ("one", "mail"), ("two", "default"), ("three", "default"),
     ]  # fmt: skip
     assert jobs[-1].payload["text"] == ODD and jobs[-1].status == "pending"
-    with pytest.raises(NotSubmitted, match="no id before"):
+    with pytest.raises(NotSubmitted, match="no id until then"):
         lost.result()
 
 
