@@ -26,8 +26,8 @@ def offline(
 
 def answer(module: str, *arguments: str) -> tuple[int, Any]:
     """Runs the module and returns its exit code and its parsed output, or None for no output."""
-    told: list[Any] = []
-    return _run(True, module, told.append, *arguments), told[0] if told else None
+    printed: list[Any] = []
+    return _run(True, module, printed.append, *arguments), printed[0] if printed else None
 
 
 def _run(captures_output: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
@@ -37,10 +37,12 @@ def _run(captures_output: bool, module: str, show: Callable[[Any], None], *argum
     )
     with started(command) as process:
         try:
-            told = process.stdout.read() if captures_output and process.stdout is not None else b""
+            printed = (
+                process.stdout.read() if captures_output and process.stdout is not None else b""
+            )
             code: int = process.wait()
-            if captures_output and told:
-                show(json.loads(told))
+            if captures_output and printed:
+                show(json.loads(printed))
             return code
         except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
             with contextlib.suppress(subprocess.TimeoutExpired):

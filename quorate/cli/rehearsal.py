@@ -117,8 +117,8 @@ def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]
         with doing("fetching the log"):
             ask(partial(_fetch_log, file, tried))
         known = [f"--state={state}"] if state.exists() else []
-        told = (f"--marks={json.dumps(marks)}", *known, "--", str(file))
-        code, found = answer(PAST, "rehearse", *told)
+        outcome = (f"--marks={json.dumps(marks)}", *known, "--", str(file))
+        code, found = answer(PAST, "rehearse", *outcome)
         file.unlink()
         if found is None:
             break
@@ -176,11 +176,11 @@ async def _marks(client: Client) -> list[dict[str, Any]]:
             async with Client(
                 member["http"], retry_seconds=0, consistency="stale", follow_members=False
             ) as node:
-                told = await node.cluster()
+                outcome = await node.cluster()
         except QuorateError:
             continue  # `cluster status` reports unreachable nodes.
-        digest = int(told["digest"], 16)
-        marks.append({"who": member["id"], "index": told["applied_index"], "digest": digest})
+        digest = int(outcome["digest"], 16)
+        marks.append({"who": member["id"], "index": outcome["applied_index"], "digest": digest})
     return marks
 
 
@@ -223,44 +223,44 @@ async def _fetch_log(file: Path, tried: int, client: Client) -> None:
     await _from_any_node(client, ask)
 
 
-def _show(told: dict[str, Any]) -> None:
+def _show(outcome: dict[str, Any]) -> None:
     from .. import __version__
 
-    print(f"release {__version__} has applied log entries {told['first']} to {told['last']}")
-    if told["good"]:
-        states = "" if not told["states"] else ", and so is the whole state at the end"
+    print(f"release {__version__} has applied log entries {outcome['first']} to {outcome['last']}")
+    if outcome["good"]:
+        states = "" if not outcome["states"] else ", and so is the whole state at the end"
         print(
-            f"all {told['compared']} digests are equal{states}: this release gives the same "
+            f"all {outcome['compared']} digests are equal{states}: this release gives the same "
             "results as the cluster"
         )
-    elif told["differs"]:
-        mark = told["differs"]
-        if mark["index"] == told["equal"]:
+    elif outcome["differs"]:
+        mark = outcome["differs"]
+        if mark["index"] == outcome["equal"]:
             print(f"{mark['who']} differs from other nodes: see the runbook, nodes that differ")
             return
         print(
             f"do not upgrade: entry {mark['index']} leads to a different digest than on "
-            f"{mark['who']}; the digests were still equal after entry {told['equal']}"
+            f"{mark['who']}; the digests were still equal after entry {outcome['equal']}"
         )
-    elif told["bugs"]:
-        print(f"do not upgrade: entry {told['last']} raised {told['bugs'][0]}")
-    elif told["unread"]:
-        print(f"do not upgrade: this release cannot read {told['unread']} commands")
-    elif told["fields"]:
+    elif outcome["bugs"]:
+        print(f"do not upgrade: entry {outcome['last']} raised {outcome['bugs'][0]}")
+    elif outcome["unread"]:
+        print(f"do not upgrade: this release cannot read {outcome['unread']} commands")
+    elif outcome["fields"]:
         print("do not upgrade: all digests are equal, but these fields of the state differ")
     else:
         print("there was nothing to compare with: omit --data to ask a node, or try again later")
-    if told["commands"]:
-        print(f"  commands of entry {told['last']}: {', '.join(told['commands'])}")
-    for field in told["fields"]:
+    if outcome["commands"]:
+        print(f"  commands of entry {outcome['last']}: {', '.join(outcome['commands'])}")
+    for field in outcome["fields"]:
         print(f"  {_field(field)}")
 
 
-def _field(told: dict[str, Any]) -> str:
-    what = " ".join(filter(None, (told["kind"], told["name"], told["field"])))
+def _field(outcome: dict[str, Any]) -> str:
+    what = " ".join(filter(None, (outcome["kind"], outcome["name"], outcome["field"])))
     by = ""
-    if told["entry"]:
-        by = f", changed by {told['command']} in entry {told['entry']}"
-    if told["first_entry"] != told["entry"]:
-        by += f", first by {told['first_command']} in {told['first_entry']}"
-    return f"{what}: {told['here']!r} here, {told['there']!r} in the cluster{by}"
+    if outcome["entry"]:
+        by = f", changed by {outcome['command']} in entry {outcome['entry']}"
+    if outcome["first_entry"] != outcome["entry"]:
+        by += f", first by {outcome['first_command']} in {outcome['first_entry']}"
+    return f"{what}: {outcome['here']!r} here, {outcome['there']!r} in the cluster{by}"

@@ -90,8 +90,8 @@ def _resource(client: Client, noun: str) -> Any:
 async def _set(noun: str, request: type[Struct], client: Client, args: argparse.Namespace) -> Shown:
     import msgspec
 
-    said = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
-    given = {name: value for name, value in said.items() if value is not None}
+    parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
+    given = {name: value for name, value in parsed.items() if value is not None}
     try:
         body = msgspec.convert(given, request, strict=False)
     except msgspec.ValidationError as error:

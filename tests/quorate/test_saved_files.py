@@ -92,7 +92,7 @@ async def test_json_is_known_by_its_beginning(fake: FakeCluster, cli: Cli, tmp_p
         ("s.toml", ONE + ONE.replace("[[schedules]]", "[[schedule]]"), "`schedule` is outside"),
         ("s.toml", ONE.replace("[[schedules]]", "[[schedule]]"), "name it `schedules`"),
         ("s.toml", ONE.replace("[[schedules]]", "[Schedules]"), "name it `schedules`"),
-        ("s.json", '{"id": "a", "name": "t", "id": "b"}', "'id' comes twice"),
+        ("s.json", '{"id": "a", "name": "t", "id": "b"}', "'id' appears twice"),
         ("s.json", '{"schedules": [5]}', "holds no schedules"),
         ("s.toml", "# none yet", "holds no schedules"),
         ("s.toml", ONE.encode("cp1252"), "Windows-1252"),

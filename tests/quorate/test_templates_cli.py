@@ -190,7 +190,7 @@ def test_yaml_means_what_it_says() -> None:
     assert told == {
         "on": "no", "day": "2026-12-24", "at": "12:30", "zip": "007", "n": 12, "f": -1.5, "x": None,
     }  # fmt: skip
-    with pytest.raises(ValueError, match="'a' comes twice"):
+    with pytest.raises(ValueError, match="'a' appears twice"):
         read_yaml("a: 1\na: 2")
 
 

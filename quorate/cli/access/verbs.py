@@ -90,7 +90,7 @@ def add(verbs: Commands) -> None:
     ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
     quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
     quotas.add_argument("tenant")
-    for name, kind, told in (
+    for name, kind, message in (
         (
             "jobs",
             _number,
@@ -106,7 +106,9 @@ def add(verbs: Commands) -> None:
         ("bytes", size, "submitted bytes per minute, such as 50MB"),
         ("weight", _number, "the tenant's relative share of shared workers (1)"),
     ):
-        quotas.add_argument(f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=told)
+        quotas.add_argument(
+            f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=message
+        )
     encrypt = leaf(
         verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
     )
@@ -227,8 +229,10 @@ def run_encrypt(args: Namespace) -> int:
     """Runs `quorate access encrypt`."""
     enabled = not args.off
     left = with_client(args, lambda client: client.access.encrypt(args.tenant, enabled=enabled))
-    told = f"payloads of {args.tenant} are {'encrypted' if enabled else 'unencrypted'} from now on"
-    print_done(args, told, {"name": args.tenant, "enabled": enabled})
+    message = (
+        f"payloads of {args.tenant} are {'encrypted' if enabled else 'unencrypted'} from now on"
+    )
+    print_done(args, message, {"name": args.tenant, "enabled": enabled})
     if left:
         names = ", ".join(left[:QUEUES_SHOWN]) + ", ..." * (len(left) > QUEUES_SHOWN)
         complain(
@@ -241,11 +245,11 @@ def run_encrypt(args: Namespace) -> int:
 async def run_delete(client: Client, args: Namespace) -> Shown:
     """Runs `quorate access delete`."""
     await client.access.delete_tenant(args.tenant)
-    told = (
+    message = (
         f"tenant {args.tenant} is deleted: if its payloads were encrypted, remove its "
         "line from encryption_key_file, so that they cannot be recovered from a backup"
     )
-    return done(told, {"name": args.tenant, "deleted": True})
+    return done(message, {"name": args.tenant, "deleted": True})
 
 
 def run_rotate(args: Namespace) -> int:

@@ -59,29 +59,29 @@ def _pool(text: str) -> tuple[str, int]:
 def lines(found: ForecastAnswer) -> list[str]:
     """Formats the forecast as lines of text, in local time."""
     now = found.at or datetime.now().astimezone()
-    told = [f"{_named(each)}: {_run(each, now)}" for each in found.runs]
-    told += [f"queue {each.queue}: {_queue(each, now)}" for each in found.queues]
-    if not told:
-        told = ["no jobs are waiting or expected"]
-    return [*told, "", *(f"assumed: {each}" for each in found.assumed)]
+    phrase = [f"{_named(each)}: {_run(each, now)}" for each in found.runs]
+    phrase += [f"queue {each.queue}: {_queue(each, now)}" for each in found.queues]
+    if not phrase:
+        phrase = ["no jobs are waiting or expected"]
+    return [*phrase, "", *(f"assumed: {each}" for each in found.assumed)]
 
 
 def _queue(queue: QueueForecast, now: datetime) -> str:
     if queue.empty_at is not None:
-        told = f"empty at {_clock(queue.empty_at, now)}"
+        phrase = f"empty at {_clock(queue.empty_at, now)}"
     elif queue.growth_per_hour is not None and queue.growth_per_hour > 0:
-        told = f"grows by {queue.growth_per_hour:,.0f} jobs an hour"
+        phrase = f"grows by {queue.growth_per_hour:,.0f} jobs an hour"
     elif queue.unsure and queue.growth_per_hour is None:
-        told = "cannot predict when it will be empty"
+        phrase = "cannot predict when it will be empty"
     else:
-        told = f"still has {queue.jobs_at_end:,} jobs at the end of the forecast"
+        phrase = f"still has {queue.jobs_at_end:,} jobs at the end of the forecast"
     if queue.waiting_jobs:
-        told += f", {queue.waiting_jobs:,} wait now"
+        phrase += f", {queue.waiting_jobs:,} wait now"
     if queue.held_by and queue.empty_at is None:
-        told += f", held by {queue.held_by}"
+        phrase += f", held by {queue.held_by}"
     if queue.more_slots:
-        told += f"; empty by then with {_slots(queue.more_slots)}"
-    return _with(told, queue.unsure)
+        phrase += f"; empty by then with {_slots(queue.more_slots)}"
+    return _with(phrase, queue.unsure)
 
 
 def _named(run: RunForecast) -> str:
@@ -91,24 +91,24 @@ def _named(run: RunForecast) -> str:
 
 def _run(run: RunForecast, now: datetime) -> str:
     if run.ends_at is not None:
-        told = f"ends at {_clock(run.ends_at, now)}"
+        phrase = f"ends at {_clock(run.ends_at, now)}"
         if run.ends_by is not None and _clock(run.ends_by, now) != _clock(run.ends_at, now):
-            told += f" (in 9 of 10 cases by {_clock(run.ends_by, now)})"
+            phrase += f" (in 9 of 10 cases by {_clock(run.ends_by, now)})"
         if run.in_time is False and run.due_at is not None:
-            told += f", {_duration(run.ends_at - run.due_at)} late"
+            phrase += f", {_duration(run.ends_at - run.due_at)} late"
         elif run.in_time:
-            told += ", in time"
+            phrase += ", in time"
     elif run.in_time is False:
-        told = "does not end in time"
+        phrase = "does not end in time"
     else:
-        told = "cannot predict when it ends" if run.unsure else "ends after the forecast period"
+        phrase = "cannot predict when it ends" if run.unsure else "ends after the forecast period"
     if run.more_slots:
-        told += f"; in time with {_slots(run.more_slots)}"
-    return _with(told, run.unsure)
+        phrase += f"; in time with {_slots(run.more_slots)}"
+    return _with(phrase, run.unsure)
 
 
-def _with(told: str, unsure: list[str]) -> str:
-    return f"{told} ({'; '.join(unsure)})" if unsure else told
+def _with(phrase: str, unsure: list[str]) -> str:
+    return f"{phrase} ({'; '.join(unsure)})" if unsure else phrase
 
 
 def _slots(count: int) -> str:

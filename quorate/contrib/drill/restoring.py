@@ -79,12 +79,12 @@ class Restoring(Script):
     async def check_file(self) -> str | None:
         """Verifies the whole file, which must reach the log index of the baseline. Its job counts
         are from a different time, so they are not checked."""
-        told = await offline("verify", str(self.backup))
+        details = await offline("verify", str(self.backup))
         assert self.counts
-        judge = criteria.at_least("log index of the file", self.counts.log_index, told["index"])
+        judge = criteria.at_least("log index of the file", self.counts.log_index, details["index"])
         self.scene.judge(judge)
         names = ("jobs", "dead_letters", "schedules")
-        return ", ".join(f"{told[name]} {name.replace('_', ' ')}" for name in names)
+        return ", ".join(f"{details[name]} {name.replace('_', ' ')}" for name in names)
 
     async def look_again(self) -> str | None:
         """Reads the sampled jobs again. A job that is equal in both live readings must be equal in
@@ -99,10 +99,10 @@ class Restoring(Script):
         if self.kept is not None:
             self.backup = newest_backup(self.kept)
         check_space(self.scene.folder, self.nodes * self.backup.stat().st_size)
-        told = await self.region.restore(self.backup, self.kept)
+        details = await self.region.restore(self.backup, self.kept)
         return (
-            f"{self.backup.name}: log index {told['index']}, {told['replayed_entries']} entries "
-            f"replayed, {told['running_jobs']} jobs were running"
+            f"{self.backup.name}: log index {details['index']}, {details['replayed_entries']} entries "
+            f"replayed, {details['running_jobs']} jobs were running"
         )
 
     async def start(self) -> str | None:
