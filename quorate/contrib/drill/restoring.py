@@ -101,8 +101,9 @@ class Restoring(Script):
         check_space(self.scene.folder, self.nodes * self.backup.stat().st_size)
         details = await self.region.restore(self.backup, self.kept)
         return (
-            f"{self.backup.name}: log index {details['index']}, {details['replayed_entries']} entries "
-            f"replayed, {details['running_jobs']} jobs were running"
+            f"{self.backup.name}: log index {details['index']}, "
+            f"{details['replayed_entries']} entries replayed, "
+            f"{details['running_jobs']} jobs were running"
         )
 
     async def start(self) -> str | None:
