@@ -1,7 +1,6 @@
-"""Keys: who may ask this cluster for what. Without a first key everybody may do everything.
+"""The rows, commands and tables of API keys. Until the first key exists, access control is off.
 
-One module for all that the cluster keeps of it: rows, commands, tables. Only the hash of a key is
-here, and whether a request is let in is decided outside of the machine, by a look at these rows.
+Only the hash of a key is stored. The API authorises requests by reading these rows.
 """
 
 from __future__ import annotations
@@ -27,18 +26,20 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 KEYS_MAX, KEYS_SHARE = 10_000, 100
-KEPT_EXPIRED_MS = 30 * 86_400_000  # so that people see why something was refused
-KEPT_SESSION_MS = 3_600_000  # there may be thousands a day
-SESSIONS_MAX = 20  # of one person or program; then the oldest ends
+KEPT_EXPIRED_MS = 30 * 86_400_000  # so that an error can say that the key has expired
+KEPT_SESSION_MS = 3_600_000  # shorter, because there may be thousands of sessions a day
+SESSIONS_MAX = 20  # per person or program; a further session ends the oldest
 
 KeyId = Annotated[str, Meta(min_length=1, max_length=40)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Key(Struct, array_like=True, frozen=True, gc=False):
-    """`digest` is the SHA-256 of its secret. After a rotation the one before is good until
-    `old_until_ms`. `queues`: none means all. `tenant`: none is the default one, whose keys see all
-    of the cluster."""
+    """An API key. `digest` is the SHA-256 of its secret.
+
+    After a rotation, the previous secret is valid until `old_until_ms`. Empty `queues` allows all
+    queues. An empty `tenant` is the default tenant, whose keys see the whole cluster.
+    """
 
     id: KeyId
     digest: Digest
@@ -48,11 +49,11 @@ class Key(Struct, array_like=True, frozen=True, gc=False):
     sees_payloads: bool = False
     expires_ms: Ms = 0
     created_ms: Ms = 0
-    made_by: str = ""  # the id of a key
+    made_by: str = ""  # the id of the key that created this one
     old_digest: bytes = b""
     old_until_ms: Ms = 0
     tenant: Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9_-]{0,39})?$")] = ""
-    is_session: bool = False  # given for a token of somebody else's
+    is_session: bool = False  # issued in exchange for a single sign-on token
 
     @property
     def is_lasting_admin(self) -> bool:
@@ -60,8 +61,11 @@ class Key(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Opening(Struct, array_like=True, frozen=True, gc=False):
-    """Access control is on since `since_ms`. Until `grace_until_ms` who has no key may do what a
-    worker may. By `node_secret` nodes know each other."""
+    """The record that access control has been enabled since `since_ms`.
+
+    Until `grace_until_ms`, requests without a key have the rights of a worker. Nodes authenticate
+    each other with `node_secret`.
+    """
 
     since_ms: Ms
     grace_until_ms: Ms
@@ -69,7 +73,7 @@ class Opening(Struct, array_like=True, frozen=True, gc=False):
 
 
 class OpenAccess(Struct, array_like=True, frozen=True, gc=False, tag=65):
-    """Switch access control on, with the first key. Done once."""
+    """Enable access control and store the first key. This can be done only once."""
 
     key: Key
     node_secret: bytes
@@ -81,7 +85,7 @@ class AddKey(Struct, array_like=True, frozen=True, gc=False, tag=66):
 
 
 class RotateKey(Struct, array_like=True, frozen=True, gc=False, tag=67):
-    """The key gets another secret; the one before is good until `old_until_ms`."""
+    """Give a key a new secret. The previous secret stays valid until `old_until_ms`."""
 
     id: KeyId
     digest: Digest
@@ -93,15 +97,15 @@ class RevokeKey(Struct, array_like=True, frozen=True, gc=False, tag=68):
 
 
 class EndGrace(Struct, array_like=True, frozen=True, gc=False, tag=69):
-    """From now on nobody is let in without a key."""
+    """End the grace period, so that every request needs a key from now on."""
 
 
 class Keys(Rows[str, Key]):
-    """The table. `mark` is another object after every change, for who remembers what rows say."""
+    """The table of API keys. `mark` is replaced on every change, to invalidate caches."""
 
     section = "keys"
     row = Key
-    moments = ("created_ms",)  # when a key expires was said by the calendar, and stays
+    moments = ("created_ms",)  # An expiry is a calendar date, so a clock setback leaves it alone.
 
     def __init__(self) -> None:
         super().__init__()
@@ -130,7 +134,7 @@ class Keys(Rows[str, Key]):
             self.tenants.pop(tenant, None)
 
     def forget_expired(self, now_ms: int) -> None:
-        """Drop keys that expired so long ago that nobody asks about them any more."""
+        """Drop the keys whose retention period after expiry has passed."""
         for row in list(self._rows.values()):
             kept_ms = KEPT_SESSION_MS if row.is_session else KEPT_EXPIRED_MS
             if row.expires_ms and row.expires_ms + kept_ms <= now_ms:
@@ -147,19 +151,19 @@ class Keys(Rows[str, Key]):
             self.drop(row.id)
 
     def is_last_admin(self, key_id: str) -> bool:
-        """Whether nobody could make keys without this one, some day."""
+        """Whether this is the only cluster-wide admin key that does not expire."""
         lasting = [row.id for row in self._rows.values() if row.is_lasting_admin]
         return lasting == [key_id]
 
     def check(self) -> None:
-        assert all(row.id == key_id for key_id, row in self._rows.items()), "a key under another id"
+        assert all(row.id == key_id for key_id, row in self._rows.items()), "a key has a wrong id"
         assert not self._rows or any(row.is_lasting_admin for row in self._rows.values()), (
-            "no key that can make others for good"
+            "no admin key without expiry is left"
         )
 
 
 class Openings:
-    """A table of one row, or of none while access control is off."""
+    """The table that holds one `Opening` while access control is on, and none while it is off."""
 
     section = "access"
     row = Opening
@@ -185,7 +189,7 @@ class Openings:
             )
 
     def check(self) -> None:
-        """One row can contradict nothing."""
+        """Do nothing: a single row has no invariants to check."""
 
 
 @reduces(OpenAccess)
@@ -258,7 +262,7 @@ def end_grace(state: State, command: EndGrace, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     key_id = command.id if isinstance(command, RotateKey | RevokeKey) else command.key.id
     row = state.tables.keys.find(key_id)
     return f"key {key_id}", row and {
@@ -289,7 +293,7 @@ NOUN = Noun(
         RotateKey: "rotate",
         RevokeKey: "revoke",
     },
-    look=_look,
+    look=_audit_view,
     forget=_forget,
     refusals={
         Rejected.UNKNOWN_KEY: ("unknown_key", "no key has this id"),
@@ -297,8 +301,8 @@ NOUN = Noun(
         Rejected.TOO_MANY: ("conflict", TOO_MANY_TENANTS),
         Rejected.LAST_ADMIN: (
             "conflict",
-            "without it nobody could make keys any more: first make another key of role admin that "
-            "does not expire",
+            "the cluster needs an admin key that does not expire, or nobody could make "
+            "keys any more; first create another key with the role admin and no expiry",
         ),
     },
 )

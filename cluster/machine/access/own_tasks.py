@@ -1,7 +1,7 @@
-"""The tasks of one tenant, as settings name them: `charge` of two teams is two things.
+"""Qualifies task names by tenant, so that settings for two tenants' `charge` tasks are distinct.
 
-A pause, limit or breaker of the plain name holds for everybody's. That of a tenant stands under a
-name that no task can have, and is asked for beside it, from level HOLDS on.
+A pause, limit or circuit breaker on the plain task name applies to all tenants. From feature level
+HOLDS on, a tenant's own setting also applies. It is stored under a name that no task can have.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def named(tenant: str, task: str) -> str:
 
 
 def own_task(lane: tuple[str, str]) -> str:
-    """How settings name the task of this queue's tenant; "" for a queue that has none."""
+    """Return the tenant-qualified task name of a lane, or "" if its queue has no tenant."""
     tenant, dot, _ = lane[0].partition(".")
     return named(tenant, lane[1]) if dot else ""
 
@@ -31,7 +31,7 @@ def task_owner(task: str) -> str:
 
 
 def told(task: str) -> str:
-    """For who sees all tenants: as their queues are told."""
+    """Return a qualified task name for display, as `tenant.task`, like the name of a queue."""
     return task.replace(OF_TENANT, ".")
 
 
@@ -40,5 +40,5 @@ def audited_name(state: State, task: str) -> str:
 
 
 def all_tasks(state: State, tenant: str) -> str:
-    """With this begin the names of all tasks of a tenant, as settings have them."""
-    return named(tenant, "") if state.has_holds else "\0"  # before that nobody had any
+    """Return the prefix of all qualified task names of a tenant."""
+    return named(tenant, "") if state.has_holds else "\0"  # "\0" matches no name.

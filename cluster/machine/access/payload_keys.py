@@ -1,6 +1,7 @@
-"""Data keys of tenants whose payloads are encrypted.
+"""The data keys of tenants whose payloads are encrypted.
 
-The machine holds them wrapped: what opens them stands in the settings of nodes alone.
+The state machine stores them wrapped. The key that unwraps them exists only in the nodes'
+settings.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ Box = Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)]
 
 
 class PayloadKey(Struct, array_like=True, frozen=True, gc=False):
-    """`box` is the wrapped key; an empty one is left of a tenant that was deleted. Without
-    `is_used` it only opens what was encrypted before."""
+    """A tenant's data key. `box` is the wrapped key, and is empty once the tenant is deleted. If
+    `is_used` is false, the key only decrypts existing data."""
 
     tenant: TenantName
     box: Box
@@ -39,8 +40,8 @@ class PayloadKey(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SetPayloadKey(Struct, array_like=True, frozen=True, gc=False, tag=90):
-    """Refused unless `expected` is the box that is there (none: empty), so that nobody replaces a
-    key that others have just begun to use."""
+    """Store a tenant's wrapped data key if the stored one equals `expected` (empty: no key). This
+    compare-and-set keeps a key that has just come into use from being replaced."""
 
     tenant: TenantName
     box: Annotated[bytes, Meta(min_length=1, max_length=BOX_BYTES_MAX)]
@@ -49,7 +50,7 @@ class SetPayloadKey(Struct, array_like=True, frozen=True, gc=False, tag=90):
 
 
 class PayloadKeys(Rows[str, PayloadKey]):
-    """The table."""
+    """The table of data keys, by tenant."""
 
     section = "payload_keys"
     row = PayloadKey
@@ -62,13 +63,13 @@ class PayloadKeys(Rows[str, PayloadKey]):
         self._rows[row.tenant] = row
 
     def forget(self, tenant: str) -> None:
-        """Delete the key of a tenant. What was encrypted stays, and whoever reads it is told why it
-        cannot be decrypted."""
+        """Delete a tenant's key. An empty row stays, so that a reader of the remaining encrypted
+        data learns why it cannot be decrypted."""
         if tenant in self._rows:
             self.put(PayloadKey(tenant, b"", is_used=False))
 
     def check(self) -> None:
-        assert all(row.box or not row.is_used for row in self._rows.values()), "no payload key"
+        assert all(row.box or not row.is_used for row in self._rows.values()), "a used key is empty"
 
 
 @reduces(SetPayloadKey)
@@ -78,7 +79,7 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
     if command.expected != (row.box if row is not None else b""):
         return Rejected.CONFLICT
     if row is None and len(table) >= tenants_max(state):
-        # The empty rows that deleted tenants leave take no place of a living one.
+        # The empty rows of deleted tenants do not count against the limit.
         living = sum([bool(each.box) for each in table.rows()])
         if state.level < ISOLATION or living >= tenants_max(state):
             return Rejected.FULL
@@ -87,7 +88,7 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
     return DONE
 
 
-def _look(state: State, command: SetPayloadKey) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetPayloadKey) -> tuple[str, Any]:
     row = state.tables[PayloadKeys].find(command.tenant)
     shown = row and {"used": row.is_used, "made_ms": row.made_ms, "box_crc32": zlib.crc32(row.box)}
     return f"payload key of {command.tenant}", shown
@@ -103,7 +104,7 @@ NOUN = Noun(
     level=SHARING,
     tables=(PayloadKeys,),
     audited={SetPayloadKey: "encrypt"},
-    look=_look,
+    look=_audit_view,
     tenants=("payload key of",),
     forget=_forget,
     refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},

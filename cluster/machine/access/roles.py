@@ -1,5 +1,5 @@
-"""What a key can be for, and whose it is; `cluster/api/access/rights.py` says what each role may
-do."""
+"""The types of a key's role and tenant. `cluster/api/access/rights.py` defines each role's
+rights."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Secrets that jobs name instead of having them in their payloads.
+"""Secrets, which jobs refer to by name instead of carrying them in their payloads.
 
-The machine holds boxes that it cannot open: whoever asks for the value has the key.
+The state machine stores each value encrypted (`box`) and cannot decrypt it.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ if TYPE_CHECKING:
 
 BOX_BYTES_MAX = 17 << 10
 
-# `red.stripe` is what the tenant red calls stripe.
+# `red.stripe` is the secret `stripe` of the tenant `red`.
 SecretName = Annotated[
     str,
     Meta(
         pattern=r"^([a-z0-9][a-z0-9_-]{0,39}\.)?[A-Za-z0-9_-]{1,100}$",
-        description="Up to 100 letters, digits, - and _; of a tenant after its name and a dot.",
+        description=(
+            "Up to 100 letters, digits, - and _. The name of a tenant's secret starts with "
+            "the tenant's name and a dot."
+        ),
     ),
 ]
 
@@ -42,7 +45,7 @@ class Secret(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SetSecret(Struct, array_like=True, frozen=True, gc=False, tag=73):
-    """Store a secret. Without `box` it is deleted."""
+    """Store a secret, or delete it if `box` is empty."""
 
     name: SecretName
     box: Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)] = b""
@@ -54,7 +57,7 @@ TaskNames = Annotated[
 
 
 class Binding(Struct, array_like=True, frozen=True, gc=False):
-    """Only jobs of these tasks get the secret of this name."""
+    """Restricts the secret of this name to jobs of these tasks."""
 
     name: SecretName
     tasks: TaskNames = ()
@@ -70,7 +73,7 @@ class BindSecret(Struct, array_like=True, frozen=True, gc=False, tag=200):
 
 
 class Secrets(NamedRows[Secret]):
-    """The table."""
+    """The table of secrets, by name."""
 
     section = "secrets"
     row = Secret
@@ -81,7 +84,8 @@ class Secrets(NamedRows[Secret]):
 
 
 class SecretBindings(NamedRows[Binding]):
-    """Invariant: every row belongs to a secret, so the limits of `Secrets` bound this table too."""
+    """The table of the tasks that may use each secret. Invariant: every row belongs to a secret, so
+    the limits of `Secrets` bound this table too."""
 
     section = "secret_bindings"
     row = Binding
@@ -130,7 +134,7 @@ def tasks_of(state: State, name: str) -> tuple[str, ...] | None:
     return None if binding is None else binding.tasks
 
 
-def _look(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
     row, tasks = state.tables[Secrets].find(command.name), tasks_of(state, command.name)
     bound = {} if tasks is None else {"tasks": list(tasks)}
     return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
@@ -147,7 +151,7 @@ NOUN = Noun(
     later={ISOLATION: (SecretBindings, BindSecret)},
     tables=(Secrets, SecretBindings),
     audited={SetSecret: "store", BindSecret: "store"},
-    look=_look,
+    look=_audit_view,
     of_tenants=("secret",),
     forget=_forget,
     refusals={

@@ -1,7 +1,7 @@
-"""Where people and programs come from that sign on elsewhere, and what they may do here.
+"""Single sign-on: the trusted token issuers, and the roles that their tokens grant.
 
-Whoever shows a token of such an issuer gets a key that soon ends. Tokens are read outside of the
-machine; here is only what they are compared with.
+A person or program that presents a token of such an issuer gets a short-lived API key. Tokens are
+verified outside the state machine, which only stores the configuration.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ SignOnName = Annotated[
     str,
     Meta(
         pattern=r"^[a-z0-9][a-z0-9_-]{0,39}$",
-        description="Up to 40 small letters, digits, - and _.",
+        description="Up to 40 lowercase letters, digits, - and _.",
     ),
 ]
 Text = Annotated[str, Meta(max_length=500)]
 
 
 class Grant(Struct, array_like=True, frozen=True, gc=False):
-    """Who has this value among those of a claim; `*` at its end stands for anything."""
+    """Grants a role to tokens whose `claim` contains `value`. A trailing `*` is a wildcard."""
 
     claim: Text
     value: Text
@@ -46,7 +46,7 @@ class Grant(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SignOn(Struct, array_like=True, frozen=True, gc=False):
-    """`client_secret` is the name of a secret. The first grant that fits counts."""
+    """A trusted token issuer. `client_secret` names a secret. The first matching grant applies."""
 
     name: SignOnName
     issuer: Text = ""
@@ -58,13 +58,13 @@ class SignOn(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SetSignOn(Struct, array_like=True, frozen=True, gc=False, tag=74):
-    """Trust an issuer of tokens. Without `issuer` this is taken back."""
+    """Store a sign-on configuration, or delete it if its `issuer` is empty."""
 
     sign_on: SignOn
 
 
 class SignOns(Rows[str, SignOn]):
-    """The table."""
+    """The table of sign-on configurations, by name."""
 
     section = "sign_ons"
     row = SignOn
@@ -97,13 +97,13 @@ def set_sign_on(state: State, command: SetSignOn, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: SetSignOn) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetSignOn) -> tuple[str, Any]:
     row = state.tables[SignOns].find(command.sign_on.name)
     return f"sign-on {command.sign_on.name}", row and all_but_name(row)
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Nobody gets a key of it any more."""
+    """Remove all grants for a deleted tenant, so that no sign-on issues keys for it."""
     table = state.tables[SignOns]
     for row in [*table.rows()]:
         grants = tuple(grant for grant in row.grants if grant.tenant != tenant)
@@ -116,7 +116,7 @@ NOUN = Noun(
     level=SHARING,
     tables=(SignOns,),
     audited={SetSignOn: "change"},
-    look=_look,
+    look=_audit_view,
     forget=_forget,
     refusals={Rejected.UNKNOWN_SIGN_ON: ("unknown_sign_on", "no sign-on has this name")},
 )

@@ -1,6 +1,6 @@
-"""The end of a tenant: all that was set in its name is forgotten, and a later one begins anew.
+"""Deletes a tenant's keys and settings, so that a later tenant of that name starts empty.
 
-Its jobs, schedules and workflows are over by then, see `api/access/encryption`.
+The tenant's jobs, schedules and workflows have already ended; see `api/access/encryption`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Tenants: what each may have, and that one is gone.
+"""The quotas of tenants, and the command that deletes a tenant.
 
-Without a quota a tenant has no row: it is there as soon as a key names it.
+A tenant exists as soon as a key names it. It has a row here only if it has a quota.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ def tenants_max(state: State) -> int:
 
 
 class Tenant(Struct, array_like=True, frozen=True, gc=False):
-    """What a tenant may have; 0: as much as it likes."""
+    """The quotas of a tenant. 0 means that the quota is not set."""
 
     name: TenantName
-    jobs_max: Count = 0  # pending
+    jobs_max: Count = 0  # pending jobs
     schedules_max: Count = 0
-    submissions_max: Count = 0  # requests a minute, of each key; 0: as many as by default
-    bytes_max: Count = 0  # of submissions a minute
+    submissions_max: Count = 0  # requests per minute and key; 0 uses the default limit
+    bytes_max: Count = 0  # submitted bytes per minute
 
     @property
     def says_nothing(self) -> bool:
@@ -52,7 +52,7 @@ class SetQuotas(Struct, array_like=True, frozen=True, gc=False, tag=72):
 
 
 class DropTenant(Struct, array_like=True, frozen=True, gc=False, tag=91):
-    """Forget its keys, quotas, secrets and settings, and what its payloads can be read with."""
+    """Delete a tenant's API keys, quotas, secrets, settings and payload key."""
 
     tenant: TenantName
 
@@ -76,7 +76,7 @@ class Tenants(Rows[str, Tenant]):
         self._rows.pop(name, None)
 
     def check(self) -> None:
-        assert not any(row.says_nothing for row in self._rows.values()), "a quota of nothing"
+        assert not any(row.says_nothing for row in self._rows.values()), "a tenant row has no quota"
 
 
 @reduces(SetQuotas)
@@ -88,7 +88,7 @@ def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     return DONE
 
 
-def _look(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any]:
+def _audit_view(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any]:
     tables = state.tables
     if isinstance(command, SetQuotas):
         row = tables.tenants.find(command.tenant.name)
@@ -111,7 +111,7 @@ NOUN = Noun(
     tables=(Tenants,),
     audited={SetQuotas: "change", DropTenant: "delete"},
     reducers=("access.tenant_deletion",),
-    look=_look,
+    look=_audit_view,
     tenants=("tenant",),
     forget=_forget,
     refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},

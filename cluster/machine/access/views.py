@@ -1,4 +1,7 @@
-"""Secrets, and where people sign on. Keys are in `views`, as every request asks for them."""
+"""Read-only queries about tenants, secrets, sign-ons and audit data.
+
+Queries about API keys are in `cluster.machine.views`, because every request needs them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ def payload_keys(state: State) -> PayloadKeys:
 
 
 def tenants(state: State) -> set[str]:
-    """All that have keys, quotas or a payload key."""
+    """Return the names of all tenants that have API keys, quotas or a payload key."""
     tables = state.tables
     names = {row.tenant for row in tables.keys.rows() if row.tenant}
     names.update(row.name for row in tables.tenants.rows())
@@ -25,8 +28,8 @@ def tenants(state: State) -> set[str]:
 
 
 def in_queues(state: State) -> Search[dict[str, tuple[int, int]]]:
-    """How many jobs of each tenant are pending, and how many run. A tenant may have thousands of
-    queues, and nobody goes through all of them for each."""
+    """Count the pending and running jobs of every tenant. This takes a single pass over the queues,
+    because a tenant may have thousands of them."""
     found: dict[str, tuple[int, int]] = {}
     for count, queue in enumerate(list(state.tables.queues.values()), 1):
         if count % PORTION == 0:
@@ -40,13 +43,13 @@ def in_queues(state: State) -> Search[dict[str, tuple[int, int]]]:
 
 
 def running(state: State, tenant: str) -> int:
-    """Jobs of all queues of a tenant that run."""
+    """Return the number of running jobs in all queues of a tenant."""
     prefix, queues = f"{tenant}.", state.tables.queues.values()
     return sum([queue.running for queue in queues if queue.name.startswith(prefix)])
 
 
 def pending(state: State, tenant: str) -> int:
-    """Jobs that wait in all queues of a tenant."""
+    """Return the number of pending jobs in all queues of a tenant."""
     prefix = f"{tenant}."
     return sum(
         queue.scheduled + queue.ready + queue.retrying
@@ -60,7 +63,7 @@ def audit_shares(state: State) -> AuditShares:
 
 
 def audit_definition(state: State, number: int) -> bytes | None:
-    """What the change with this number deleted or replaced, if that is kept."""
+    """Return the definition that this audit entry deleted or replaced, if it is still kept."""
     return state.tables[AuditDefinitions].find(number)
 
 

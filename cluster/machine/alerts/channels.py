@@ -1,4 +1,4 @@
-"""Channels: the ways in which alerts tell people, and whether each of them works."""
+"""Notification channels for alerts, with the delivery status of each."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ SealedText = Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX * SEALED_GROWTH)
 
 
 class Channel(Struct, array_like=True, frozen=True, gc=False):
-    """A way to tell people. What the fields mean depends on the kind, which the leader knows.
-    `tried_ms` 0: since it is as it is, nothing was sent. `broken_ms` 0: the last try was good."""
+    """A destination for notifications. The leader interprets the fields according to `kind`.
+
+    `tried_ms` is 0 if nothing was sent since the last change. `broken_ms` is when deliveries began
+    to fail, or 0 if the last one succeeded.
+    """
 
     name: Name
     kind: Name
@@ -48,8 +51,8 @@ class SetChannel(Struct, array_like=True, frozen=True, gc=False, tag=101):
 
 
 class NoteDelivery(Struct, array_like=True, frozen=True, gc=False, tag=104):
-    """Note what became of a message to a channel, as it was at `changed_ms`; without `error` it was
-    taken."""
+    """Record the outcome of a delivery. An empty `error` means success. The command is ignored if
+    the channel has changed since `changed_ms`."""
 
     channel: Name
     changed_ms: Ms
@@ -57,7 +60,7 @@ class NoteDelivery(Struct, array_like=True, frozen=True, gc=False, tag=104):
 
 
 class Channels(NamedRows[Channel]):
-    """The table."""
+    """The table of notification channels, by name."""
 
     section = "channels"
     row = Channel
@@ -102,14 +105,17 @@ NOUN = Noun(
     tables=(Channels,),
     commands=(NoteDelivery,),
     audited={SetChannel: "change"},
-    # What it is reached by is a secret.
+    # The audit trail omits the URL and the credentials, which are secret.
     shown=lambda row: {"kind": row.kind, "changed_ms": row.changed_ms},
     of_tenants=("channel",),
     forget=forget_named(Channels),
     sealed={SetChannel: ("url", "secret", "sender", "receivers")},
     sealed_since=ISOLATION,
     refusals={
-        Rejected.IN_USE: ("in_use", "an alert uses it: change that first"),
+        Rejected.IN_USE: (
+            "in_use",
+            "an alert uses this channel; remove the channel from the alert first",
+        ),
         Rejected.FULL: ("conflict", full_text("channels", Channels.rows_max, Channels.rows_share)),
     },
 )

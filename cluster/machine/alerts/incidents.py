@@ -1,4 +1,4 @@
-"""What becomes of an incident, and the jobs that tell of it."""
+"""Applies the state transitions of incidents, and creates their notification jobs."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ LEGAL: dict[str, tuple[Move, ...]] = {
 
 @reduces(MoveIncident)
 def move_incident(state: State, command: MoveIncident, effects: Effects) -> Result:
-    table, now_ms = state.tables.incidents, max(state.now_ms, 1)  # 0 says that it never was
+    table, now_ms = state.tables.incidents, max(state.now_ms, 1)  # 0 would mean "never".
     row = table.find(command.alert, command.subject)
-    stands = ABSENT if row is None else FIRING if row.fired_ms else YOUNG
+    status = ABSENT if row is None else FIRING if row.fired_ms else YOUNG
     moves = 0 if row is None else row.moves
     is_known = command.alert in state.tables.alerts.by_name
-    if command.moves != moves or command.to not in LEGAL[stands] or not is_known:
+    if command.moves != moves or command.to not in LEGAL[status] or not is_known:
         return Rejected.STALE_VERSION
     if row is None:
         owner = prefix_owner(command.alert)
@@ -42,8 +42,8 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
             return Rejected.FULL
         row = Incident(state.next_job_id, command.alert, command.subject, "", now_ms)
         state.next_job_id += 1
-    elif stands == YOUNG and command.to == "over":
-        table.drop(row)  # nobody has heard of it
+    elif status == YOUNG and command.to == "over":
+        table.drop(row)  # It never fired, so nobody was notified.
         return DONE
     job_ids = row.job_ids
     if command.messages is not None:

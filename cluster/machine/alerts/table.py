@@ -1,7 +1,7 @@
-"""Alerts: what shall not be, and whom to tell of it. An incident is the time for which it is so.
+"""The tables of alert rules and of incidents, the periods in which a rule's condition holds.
 
-The leader measures and decides; what it has decided is here, so the next leader goes on from there
-and nobody is told twice. Nothing here is asked when a job runs.
+The leader evaluates the rules. Its decisions are stored here, so that the next leader continues
+from them and nobody is notified twice. Running a job never reads these tables.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
-OPEN_MAX = 1_000  # incidents at a time
+OPEN_MAX = 1_000  # open incidents
 OPEN_SHARE = 150  # open incidents that each tenant can have beyond that limit
-OVER_MAX = 1_000  # incidents that are remembered
-JOBS_KEPT = 100  # of an incident, which tell of it
+OVER_MAX = 1_000  # closed incidents that are kept
+JOBS_KEPT = 100  # ids of notification jobs kept per incident
 
 Text = Annotated[str, Meta(max_length=2_200)]
 Key = Annotated[str, Meta(max_length=40)]
@@ -36,8 +36,11 @@ Move = Literal["pending", "firing", "reminder", "over"]
 
 
 class Alert(Struct, array_like=True, frozen=True, gc=False):
-    """`scope` and `subject`: of which queue, task or schedule; `*` for each by itself. What is
-    watched and when it has reached its limit is the leader's to know."""
+    """An alert rule. The leader evaluates the measure `watch` against `limit`.
+
+    `scope` and `subject` select a queue, task or schedule. The subject `*` watches each one
+    separately.
+    """
 
     name: Name
     watch: Name
@@ -45,19 +48,24 @@ class Alert(Struct, array_like=True, frozen=True, gc=False):
     scope: Annotated[str, Meta(max_length=20)] = ""
     subject: Annotated[str, Meta(max_length=300)] = ""
     window_ms: Ms = 0
-    for_ms: Ms = 0  # so long it is to last before somebody is told
-    quiet_ms: Ms = 0  # so long it is to be away before it is over
+    for_ms: Ms = 0  # how long the condition must hold before the alert fires
+    quiet_ms: Ms = 0  # how long the condition must be absent before the incident closes
     notify: tuple[Name, ...] = ()
     note: Text = ""
     changed_ms: Ms = 0
-    succeeded_ms: Ms = 0  # when that which must not stay away was last there, as far as was noted
+    succeeded_ms: Ms = 0  # the last recorded success, for alerts on a missing success
 
 
 class Incident(Struct, array_like=True, frozen=True, gc=False):
-    """`fired_ms` 0: it is too young to be told. `over_ms` 0: it goes on. `moves` only grows.
-    `key` names it to others, who may hear of incidents of several clusters, and is the same for
-    those that were told together; "": its id does, as below HOLDS. `told` are the channels that
-    have heard of it."""
+    """A period in which an alert's condition holds for one subject.
+
+    `fired_ms` is 0 while the incident is pending, and `over_ms` is 0 while it is open. `moves`
+    counts its state transitions. `told` lists the channels that were notified.
+
+    `key` identifies the incident to external systems, which may serve several clusters. Incidents
+    that were reported together share a key. If `key` is empty, as it is below feature level HOLDS,
+    the id is used instead.
+    """
 
     id: int
     alert: Name
@@ -82,14 +90,16 @@ class SetAlert(Struct, array_like=True, frozen=True, gc=False, tag=100):
 
 
 class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
-    """Change the state of an incident and create the jobs that tell of it, in one entry. Refused
-    unless the incident is in the state that the leader has seen. `key` names it from now on, `told`
-    are all channels that have heard of it then."""
+    """Change the state of an incident and create its notification jobs, in one log entry.
+
+    The command is rejected unless the incident is in the state that the leader has seen. `key` and
+    `told`, if given, replace the fields of the incident.
+    """
 
     alert: Name
     subject: Annotated[str, Meta(max_length=300)]
     to: Move
-    moves: Count  # that it has made before; 0: there is none yet
+    moves: Count  # the expected number of earlier transitions; 0 for a new incident
     text: Text = ""
     messages: JobGroup | None = None
     key: Key = ""
@@ -104,7 +114,7 @@ class NoteSuccess(Struct, array_like=True, frozen=True, gc=False, tag=103):
 
 
 class Alerts(NamedRows[Alert]):
-    """The table."""
+    """The table of alert rules, by name."""
 
     section = "alerts"
     row = Alert
@@ -126,7 +136,7 @@ class Incidents(Rows[int, Incident]):
         self.usage = Usage()  # of open incidents
 
     def find(self, alert: str, subject: str) -> Incident | None:
-        """The one that goes on."""
+        """Return the open incident of this alert and subject, or None."""
         incident_id = self.open.get((alert, subject))
         return None if incident_id is None else self.by_id[incident_id]
 
@@ -151,8 +161,8 @@ class Incidents(Rows[int, Incident]):
             del self.by_id[row.id]
 
     def check(self) -> None:
-        going_on = {(row.alert, row.subject): row.id for row in self.rows() if not row.over_ms}
-        assert going_on == self.open, "incidents that go on are not those that are known"
+        still_open = {(row.alert, row.subject): row.id for row in self.rows() if not row.over_ms}
+        assert still_open == self.open, "the index of open incidents is wrong"
         assert len(self.by_id) - len(self.open) <= OVER_MAX, "too many incidents are remembered"
 
 
@@ -196,7 +206,7 @@ def incidents(state: State) -> Incidents:
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Its alerts go, and others no longer tell its channels."""
+    """Delete a tenant's alerts, and remove its channels from all other alerts."""
     prefix = f"{tenant}."
     for row in [*state.tables.alerts.rows()]:
         others = tuple(name for name in row.notify if not name.startswith(prefix))

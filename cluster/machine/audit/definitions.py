@@ -1,7 +1,7 @@
-"""What people deleted or replaced, whole, so that it can be stored again.
+"""Keeps complete copies of deleted or replaced definitions, so that users can restore them.
 
-Beside the trail and not in it: payloads are not for all who read the trail, and its digests cover
-every byte of an entry.
+The copies are stored outside the audit trail. Not every reader of the trail may see payloads, and
+the trail's digests cover every byte of an entry.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from msgspec import Struct
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-BYTES_MAX = 16 << 20  # of all together; the oldest leave
+BYTES_MAX = 16 << 20  # all definitions together; the oldest are evicted
 
 
 class Definition(Struct, array_like=True, frozen=True, gc=False):
-    """`number` is that of the entry that tells who did it; `text` is JSON, as requests say it."""
+    """A deleted or replaced definition. `number` identifies the audit entry of the change. `text`
+    is JSON in the format of API requests."""
 
     number: int
     text: bytes
 
 
 class AuditDefinitions:
-    """The table."""
+    """The table of deleted and replaced definitions."""
 
     section = "audit_definitions"
     row = Definition
@@ -39,7 +40,7 @@ class AuditDefinitions:
         return len(self._rows)
 
     def rows(self) -> Iterator[Definition]:
-        """Newest last."""
+        """Iterate over the definitions, oldest first."""
         return iter(self._rows)
 
     def load(self, rows: Iterable[Any]) -> None:
@@ -56,7 +57,7 @@ class AuditDefinitions:
         return next((row.text for row in reversed(self._rows) if row.number == number), None)
 
     def set_back(self, shift: Shift) -> None:
-        """Nothing here knows a time."""
+        """Do nothing: the rows have no timestamps."""
 
     def check(self) -> None:
-        assert self._bytes == sum(len(row.text) for row in self._rows), "other sizes are counted"
+        assert self._bytes == sum(len(row.text) for row in self._rows), "the byte count is wrong"

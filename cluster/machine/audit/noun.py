@@ -1,4 +1,4 @@
-"""What is known of the audit trail."""
+"""Declares the resource type of the audit trail: its tables and commands."""
 
 from cluster.machine.audit.definitions import AuditDefinitions
 from cluster.machine.audit.shares import AuditShares

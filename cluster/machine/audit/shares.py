@@ -1,8 +1,7 @@
-"""What each tenant has of the audit trail, however much others do.
+"""Keeps older audit entries per tenant, so that a busy tenant cannot displace the others' entries.
 
-The trail itself is a chain that holds the newest changes of all. An entry that leaves it stays here
-until its tenant has more of them than any other: who changes something ten thousand times a day
-pushes out what he did before, and nothing of others.
+The audit trail holds only the newest entries of the whole cluster. An entry that leaves the trail
+moves here. When this table is full, the tenant with the most entries loses its oldest one.
 """
 
 from __future__ import annotations
@@ -16,16 +15,16 @@ from cluster.machine.audit.trail import Entry
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-SHARES_MAX = 10_000  # entries of all together
+SHARES_MAX = 10_000  # entries of all tenants together
 
 
 def tenant_in(signature: str) -> str:
-    """The tenant that an entry is signed for, as `name (tenant.key)`; "" for one of the cluster."""
+    """Return the tenant in a signature `name (tenant.key)`, or "" for a cluster-wide key."""
     return signature.rpartition(" (")[2].rpartition(".")[0]
 
 
 class AuditShares:
-    """The table."""
+    """The table of entries that have left the audit trail, by tenant."""
 
     section = "audit_shares"
     row = Entry
@@ -38,7 +37,7 @@ class AuditShares:
         return self._count
 
     def rows(self) -> Iterator[Entry]:
-        """Newest last."""
+        """Iterate over the entries of all tenants, oldest first."""
         return iter(sorted((e for own in self._of.values() for e in own), key=lambda e: e.number))
 
     def load(self, rows: Iterable[Any]) -> None:
@@ -47,7 +46,7 @@ class AuditShares:
             self._count += 1
 
     def keep(self, entry: Entry) -> None:
-        """One that has left the trail."""
+        """Store an entry that has left the trail, and evict another if the table is full."""
         self.load((entry,))
         if self._count > SHARES_MAX:
             most = max(self._of, key=lambda tenant: (len(self._of[tenant]), tenant))
@@ -57,12 +56,12 @@ class AuditShares:
                 del self._of[most]
 
     def set_back(self, shift: Shift) -> None:
-        """As in the trail, entries keep the time that was thought right."""
+        """Do nothing: as in the trail, entries keep their original timestamps."""
 
     def check(self) -> None:
-        assert self._count == sum(map(len, self._of.values())), "entries are counted otherwise"
+        assert self._count == sum(map(len, self._of.values())), "the entry count is wrong"
         assert all(self._of.values()), "a tenant without entries is kept"
         for tenant, own in self._of.items():
             numbers = [entry.number for entry in own]
             assert numbers == sorted(set(numbers)), f"entries of {tenant!r} are out of order"
-            assert {tenant_in(entry.by) for entry in own} == {tenant}, "entries of another tenant"
+            assert {tenant_in(entry.by) for entry in own} == {tenant}, "an entry is misfiled"

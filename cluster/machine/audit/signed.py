@@ -1,4 +1,4 @@
-"""Books commands that are signed: what they are about, before and after."""
+"""Applies `Signed` commands, and writes audit entries with the state before and after."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SHOWN_BYTES_MAX = 4_096
 _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
-# Everything that people change, by the name of what was done.
+# For each audited command type: the name of its action, and the function that describes its target.
 AUDITED: dict[type, tuple[str, Look]] = {
     each: (does, noun.look_at) for noun in NOUNS for each, does in noun.audited.items()
 }
@@ -38,10 +38,10 @@ def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
     inner: Any = c.decode_command(msgspec.Raw(command.command))
     if type(inner) not in AUDITED or not is_known(type(inner), state.level):
         return Rejected.UNDECODABLE
-    action, look = AUDITED[type(inner)]
+    action, describe = AUDITED[type(inner)]
     after: Any
-    target, before = look(state, inner)
-    shown_before = _shown(before)
+    target, before = describe(state, inner)
+    before_json = _bounded_json(before)
     outcome = REDUCERS[type(inner)](state, inner, effects)
     result: Result = at_once(outcome) if isinstance(outcome, Generator) else outcome
     if isinstance(result, Rejected):
@@ -55,10 +55,10 @@ def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
             after["asked"] = command.jobs
     elif isinstance(result, Scheduled) and not inner.schedule_id:
         named = msgspec.structs.replace(inner, schedule_id=result.schedule_id)
-        target, after = look(state, named)
+        target, after = describe(state, named)
     else:
-        after = look(state, inner)[1]
-    number = _write(state, command.by, action, target, shown_before, _shown(after))
+        after = describe(state, inner)[1]
+    number = _write(state, command.by, action, target, before_json, _bounded_json(after))
     if command.definition:
         state.tables[AuditDefinitions].keep(Definition(number, command.definition))
     return result
@@ -71,15 +71,15 @@ def note_act(state: State, command: NoteAct, effects: Effects) -> Result:
 
 
 def _write(state: State, by: str, action: str, target: str, before: bytes, after: bytes) -> int:
-    """The number of the new entry."""
-    gone = state.tables.audit.add(state.now_ms, by, action, target, before, after)
-    if gone is not None and state.level >= HOLDS:
-        state.tables[AuditShares].keep(gone)
+    """Append an audit entry and return its number."""
+    evicted = state.tables.audit.add(state.now_ms, by, action, target, before, after)
+    if evicted is not None and state.level >= HOLDS:
+        state.tables[AuditShares].keep(evicted)
     return state.tables.audit.last_number
 
 
-def _shown(value: Any) -> bytes:
-    """JSON of a bounded size; what is larger can still be told from something else."""
+def _bounded_json(value: Any) -> bytes:
+    """Encode a value as JSON. A large value is replaced by its size and checksum."""
     text = _encode(value)
     if len(text) <= SHOWN_BYTES_MAX:
         return text

@@ -1,10 +1,9 @@
-"""Who changed what, with before and after: a chain of entries that every node holds alike.
+"""The audit trail: a replicated hash chain of changes, with the state before and after each.
 
-The state machine writes it, as only there before and after are the same for all nodes.
-
-Kept while access control is on. Each entry's digest covers the one before it, so that none can be
-taken out or changed without a trace. What workers do with jobs is no part of it, and neither is
-what was refused.
+The state machine writes the trail, because only there do all nodes see the same before and after.
+The trail is written while access control is on. Each entry's digest covers the previous one, so
+removing or changing an entry is detectable. Workers' job traffic and rejected commands are not
+recorded.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from cluster.plan import Count
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-ENTRIES_MAX = 10_000  # the oldest leave; who needs more exports them
+ENTRIES_MAX = 10_000  # Older entries are evicted. Export the trail to keep more.
 LABEL_CHARACTERS_MAX = 200
 NULL = b"null"
 
@@ -34,7 +33,7 @@ Label = Annotated[str, Meta(max_length=LABEL_CHARACTERS_MAX)]
 
 
 class Entry(Struct, array_like=True, frozen=True, gc=False):
-    """`before` and `after` are JSON, null where there was or is nothing."""
+    """One audited change. `before` and `after` are JSON, and null if the target did not exist."""
 
     number: int
     at_ms: int
@@ -47,7 +46,7 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def deleted_tenant(self) -> str:
-        """The tenant that was deleted by this; "" if it was something else."""
+        """The tenant that this change deleted, or "" for any other change."""
         if self.action != "delete":
             return ""
         what, _, name = self.target.partition(" ")
@@ -55,9 +54,12 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Signed(Struct, array_like=True, frozen=True, gc=False, tag=70):
-    """Another command, and who gave it. It answers what that one does. `jobs`: so many the request
-    was for, whose other commands leave no entries of their own; 0: it has no others. `definition`:
-    what it deletes or replaces, as JSON, for `audit_definitions`."""
+    """Wraps an encoded command with its author, and returns that command's result.
+
+    If a request was split into several commands and only this one is audited, `jobs` is the number
+    of jobs in the whole request. Otherwise it is 0. `definition` is the JSON of the definition that
+    the command deletes or replaces, for `AuditDefinitions`.
+    """
 
     by: Label
     command: bytes
@@ -66,7 +68,8 @@ class Signed(Struct, array_like=True, frozen=True, gc=False, tag=70):
 
 
 class NoteAct(Struct, array_like=True, frozen=True, gc=False, tag=71):
-    """Record an act that is no command of the machine, such as handing over leadership."""
+    """Record an action that is not a command of the state machine, such as a leadership
+    transfer."""
 
     by: Label
     action: Label
@@ -74,14 +77,14 @@ class NoteAct(Struct, array_like=True, frozen=True, gc=False, tag=71):
 
 
 def digest_of(entry: Entry, before: bytes) -> bytes:
-    """The digest of an entry. Whoever has the entries can compute it: `quorate audit verify`
-    does."""
+    """Return an entry's digest, given the previous digest. Anyone who has the entries can compute
+    it, as `quorate audit verify` does."""
     head = _encode([entry.number, entry.at_ms, entry.by, entry.action, entry.target])
     return hashlib.sha256(b"\n".join((before, head, entry.before, entry.after))).digest()
 
 
 class Audit:
-    """The table; newest last."""
+    """The table of audit entries, oldest first."""
 
     section = "audit"
     row = Entry
@@ -101,25 +104,25 @@ class Audit:
     def add(
         self, at_ms: int, by: str, action: str, target: str, before: bytes, after: bytes
     ) -> Entry | None:
-        """The entry that had to make room for this one, if any."""
+        """Append an entry. Return the entry that was evicted to make room, if any."""
         last = self._entries[-1] if self._entries else None
         number = last.number + 1 if last is not None else 1
         entry = Entry(number, at_ms, by, action, target, before, after)
         digest = digest_of(entry, last.digest if last is not None else b"")
-        gone = self._entries[0] if len(self._entries) == self._entries.maxlen else None
+        evicted = self._entries[0] if len(self._entries) == self._entries.maxlen else None
         self._entries.append(replace(entry, digest=digest))
-        return gone
+        return evicted
 
     @property
     def last_number(self) -> int:
         return self._entries[-1].number if self._entries else 0
 
     def after(self, number: int) -> Iterator[Entry]:
-        """Entries with larger numbers, newest first."""
+        """Iterate over the entries after this number, newest first."""
         return takewhile(lambda entry: entry.number > number, reversed(self._entries))
 
     def newest(self, before: int, limit: int) -> list[Entry]:
-        """Newest first; below the number `before`, unless that is 0."""
+        """Return up to `limit` entries, newest first, with numbers below `before` (0: any)."""
         found: list[Entry] = []
         for entry in reversed(self._entries):
             if len(found) >= limit:
@@ -129,7 +132,7 @@ class Audit:
         return found
 
     def set_back(self, shift: Shift) -> None:
-        """Entries keep the time that was thought right when they were written."""
+        """Do nothing: entries keep their original timestamps."""
 
     def check(self) -> None:
         last: Entry | None = None

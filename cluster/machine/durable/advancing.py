@@ -1,4 +1,4 @@
-"""Books what functions say: what they have done, what they wait for, and that they leave."""
+"""Applies the moves of durable functions, such as saving a step, opening a wait or suspending."""
 
 from __future__ import annotations
 
@@ -43,18 +43,19 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX
 
-AT_ONCE = 500
+MOVES_PER_STEP = 500
 
 
 @reduces(AdvanceFunctions)
 def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[Result]:
-    """What a job says after something that is refused is not booked: of a command that comes again
-    because its answer was lost, it would not be known any more which part was booked."""
+    """Apply the moves in order. After one move of a job is rejected, its later moves are rejected
+    too. Otherwise a command that is repeated after a lost response could not tell which moves were
+    applied."""
     codes, refused = list[int](), set[int]()
-    for start in range(0, len(command.moves), AT_ONCE):
+    for start in range(0, len(command.moves), MOVES_PER_STEP):
         if start:
             yield
-        for move in command.moves[start : start + AT_ONCE]:
+        for move in command.moves[start : start + MOVES_PER_STEP]:
             if isinstance(move, Begin):
                 begin(state, move.records)
             elif code := _advance(state, command.worker_id, move, refused, effects):
@@ -72,11 +73,11 @@ def _advance(
     refused: Container[int],
     effects: Effects,
 ) -> Rejected | int:
-    """0 if it is booked, also by an earlier request."""
+    """Apply one move. Return 0 if it is applied now or was applied before, else the rejection."""
     job = state.tables.jobs.row(move.job_id)
     if job is None:
         if state.level >= ISOLATION and move.job_id in state.tables.jobs:
-            return Rejected.STALE_ATTEMPT  # it is pending in a block, and a row would get this too
+            return Rejected.STALE_ATTEMPT  # It is pending in a block.
         return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
     if job.state != lifecycle.RUNNING or job.attempt != move.attempt:
         return Rejected.STALE_ATTEMPT
@@ -88,16 +89,16 @@ def _advance(
         return 0
     if job.id in refused:
         return Rejected.AFTER_REFUSED
-    if isinstance(move, Save):  # nearly all
+    if isinstance(move, Save):  # the most common move
         code = _save(state, table, job, row, move)
     elif isinstance(move, GiveBack) and move.record and state.level >= ISOLATION:
         code = note_unclaimed(row, job.attempt, move.record)
     elif isinstance(move, MailboxMove):
         code = delivery.apply_move(state, job, move, effects)
         if not code:
-            table.by_job[job.id] = row  # It remembers the number of this move.
+            table.by_job[job.id] = row  # The row remembers the number of this move.
     else:
-        code = _book(state, job, row, move, effects)
+        code = _apply_control_move(state, job, row, move, effects)
     if not code:
         row.attempt, row.said = move.attempt, move.number
     return code
@@ -111,13 +112,13 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
-    elif fault := _fault_of(table, row, size, state.level):
+    elif fault := _check_limits(table, row, size, state.level):
         return fault
     table.add(row, record, size)
     return 0
 
 
-def _book(
+def _apply_control_move(
     state: State, job: Job, row: Function, move: Await | Leave | Close | Call | Renew,
     effects: Effects,
 ) -> Rejected | int:  # fmt: skip
@@ -137,13 +138,13 @@ def _book(
             close(state, row, wait, effects)
         return 0
     if isinstance(move, Renew):
-        if (reason := cancelled_for(state, job)) is not None:  # Renewing would forget that.
+        if (reason := cancelled_for(state, job)) is not None:  # Renewing would lose it.
             cancel_one(state, job, reason, effects)
             has_stopped(state, job.id, job.attempt, 0)
             return 0
         renew(state, job, row, move.payload, effects)
         return 0
-    if fault := _fault_of(table, row, move.wait.size, state.level):
+    if fault := _check_limits(table, row, move.wait.size, state.level):
         return fault
     return call(state, job, row, move, effects)
 
@@ -152,7 +153,7 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     table, asked = functions(state), move.question
     weight = 0 if asked is None else asked.size
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
-    if fault := _fault_of(table, row, wait.size, state.level):
+    if fault := _check_limits(table, row, wait.size, state.level):
         return fault
     if delivery.is_receive(wait) and state.level >= ISOLATION:
         table.open(row, wait)
@@ -163,12 +164,12 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST
     table.open(row, wait if asked is None else ask(state, job, wait, asked))
-    _look_back(state, row, row.waits[-1], effects)
+    _deliver_past_event(state, row, row.waits[-1], effects)
     return 0
 
 
-def _fault_of(table: Functions, row: Function, size: int, level: int) -> Rejected | None:
-    """Why it gets nothing more of this size."""
+def _check_limits(table: Functions, row: Function, size: int, level: int) -> Rejected | None:
+    """Return the limit that forbids a further record or wait of this size, or None."""
     if len(row.records) + len(row.waits) >= STEPS_MAX:
         return Rejected.TOO_MANY
     if row.size + size > JOB_BYTES_MAX:
@@ -176,8 +177,8 @@ def _fault_of(table: Functions, row: Function, size: int, level: int) -> Rejecte
     return None if table.has_room(row, size, level) else Rejected.FULL
 
 
-def _look_back(state: State, row: Function, wait: Wait, effects: Effects) -> None:
-    """What it waits for may have come since the job was created."""
+def _deliver_past_event(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+    """End a new wait at once if one of its events has arrived since the job was created."""
     found = [event for name in wait.events if (event := next_event(state, row, name)) is not None]
     if found:
         take_event(state, row, wait, min(found, key=lambda event: event.number), effects)

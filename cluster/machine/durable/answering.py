@@ -1,4 +1,4 @@
-"""Opens questions, has people told of them, and books answers."""
+"""Opens questions to people, creates their notification jobs, and records their answers."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from cluster.machine.tables import Job
 
 
 def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
-    """The wait with the question that it is for."""
-    number = state.next_job_id  # an id that no job has
+    """Store a new question, and return the wait with the id of that question set."""
+    number = state.next_job_id  # Questions take their ids from the sequence of job ids.
     state.next_job_id += 1
     questions(state).put(
         replace(
@@ -45,7 +45,7 @@ def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
         return Rejected.ENDED
     function = functions(state).by_job[row.job_id]
     wait = function.wait(row.wait)
-    assert wait is not None, "a question is open without its wait"
+    assert wait is not None, "an open question has no wait"
     table.end(row.id, ANSWERED, command.by, state.now_ms)
     end_wait(state, function, wait, ANSWER, command.value, effects, command.by)
     return DONE

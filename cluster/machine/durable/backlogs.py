@@ -24,8 +24,8 @@ from cluster.machine.durable.table import PastEvent
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-PREFIX = "b:"  # of backlogs among the keys that expire
-TOPICS_MAX = 500  # that are remembered for one tenant
+PREFIX = "b:"  # marks backlogs among the expiry timer keys
+TOPICS_MAX = 500  # topics remembered per tenant
 TOPIC_CHARACTERS_MAX = 60
 READERS_PRUNED_FROM = 64
 _TOPIC = re.compile(r"[^:0-9]*")
@@ -35,7 +35,7 @@ def topic_of(name: str, tenant: str) -> str:
     """The start of a name, up to its first colon or digit: `paid` for `paid:7` and `paid:8`."""
     own = name[len(tenant) + 1 :] if tenant else name
     found = _TOPIC.match(own, 0, TOPIC_CHARACTERS_MAX)
-    assert found is not None  # the pattern also matches nothing
+    assert found is not None  # The pattern also matches an empty string.
     return found[0]
 
 
@@ -46,7 +46,7 @@ class Backlog(Struct, array_like=True, gc=False):
     tenant: str
     events: list[PastEvent]
     size: int = 0  # of the events, in bytes
-    check_ms: int = 0  # when `retention.check` looks at the backlog next
+    check_ms: int = 0  # when `retention.check` next examines the backlog
     is_overdue: bool = False  # the ttl of the first event has passed
     is_held: bool = False  # the first event must stay; this is decided anew at `check_ms`
     readers: dict[int, None] | None = None  # the jobs that have received an event of this name
@@ -57,12 +57,12 @@ class Backlog(Struct, array_like=True, gc=False):
 
     @property
     def is_spare(self) -> bool:
-        """Whether the first event is a candidate for making room. The last event of a name is one
-        only after its ttl."""
+        """Whether the first event may be evicted to make room. The last event of a name may be
+        evicted only after its ttl."""
         return not self.is_held and (self.is_overdue or len(self.events) > 1)
 
     def after(self, number: int, job_id: int) -> PastEvent | None:
-        """The first event that came after this event number, and after this job was created."""
+        """Return the first event that came after this event number and after the job's creation."""
         place = max(
             bisect_right(self.events, number, key=lambda event: event.number),
             bisect_right(self.events, job_id, key=lambda event: event.before_job),
@@ -90,7 +90,7 @@ class Backlogs:
         return len(self.by_name)
 
     def records(self) -> Iterator[list[Backlog]]:
-        """A large backlog is stored in several parts."""
+        """Yield the snapshot records. A large backlog is split into several parts."""
         parts = (
             replace(row, events=events, size=_size(events), readers=None if place else row.readers)
             for row in self.by_name.values()
@@ -133,8 +133,8 @@ class Backlogs:
             self._heaviest.add((tenant, -after, topic))
 
     def next_spare(self, tenant: str) -> Backlog | None:
-        """The backlog of this tenant that gives up an event first. It is of the topic that takes
-        the most room, so that a flood of one kind of event displaces only its own kind."""
+        """Return the tenant's backlog from which to evict next. It belongs to the topic that uses
+        the most bytes, so that a flood of one kind of event displaces only its own kind."""
         heaviest = next(self._heaviest.irange((tenant,)), None)
         if heaviest is None or heaviest[0] != tenant:
             return None
@@ -155,12 +155,12 @@ class Backlogs:
         again = Backlogs()
         for row in self.by_name.values():
             assert row.events, f"backlog {row.name} has no events"
-            assert row.size == _size(row.events), f"backlog {row.name} has another size"
+            assert row.size == _size(row.events), f"backlog {row.name} has a wrong size"
             assert row.check_ms, f"backlog {row.name} is never checked"
             again.index(row)
-        assert again.usage.by_owner == self.usage.by_owner, "backlogs take other bytes"
-        assert [*again._spare] == [*self._spare], "other backlogs are spare"
-        assert [*again._heaviest] == [*self._heaviest], "topics take other bytes"
+        assert again.usage.by_owner == self.usage.by_owner, "the byte counts of backlogs are wrong"
+        assert [*again._spare] == [*self._spare], "the index of evictable backlogs is wrong"
+        assert [*again._heaviest] == [*self._heaviest], "the byte counts of topics are wrong"
 
 
 def _size(events: Sequence[PastEvent]) -> int:
@@ -168,7 +168,8 @@ def _size(events: Sequence[PastEvent]) -> int:
 
 
 def _spare_entry(row: Backlog) -> tuple[str, str, int, str]:
-    """Within a topic, the oldest overdue event goes first, then the largest backlog."""
+    """Return the eviction sort key: within a topic, the oldest overdue event comes first, then the
+    largest backlog."""
     rank = row.events[0].number if row.is_overdue else (1 << 62) - row.size
     return row.tenant, topic_of(row.name, row.tenant), rank, row.name
 
@@ -181,7 +182,8 @@ class Topics(Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskedTopics(Rows[str, Topics]):
-    """Tells events that functions want from events that only workflows and rules use."""
+    """The topics that functions have waited for. They distinguish events that functions need from
+    events that only workflows and rules use."""
 
     section = "asked_topics"
     row = Topics

@@ -1,4 +1,7 @@
-"""Which jobs functions have called, as long as one of them may have to be cancelled or undone."""
+"""The table of child jobs that durable functions have called.
+
+A call stays in the table for as long as it may have to be cancelled or undone (compensated).
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,19 @@ from cluster.machine.durable.records import Wait
 from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.jobs.links.watchers import Watched, Watcher
 
-# Who hears of the end of a job that was called, and of that of its caller: first whoever cancels
-# what is open, and once its attempt has really ended, whoever undoes the rest.
+# Watcher kinds. CALLS fires when a called job ends. CALLERS fires when a caller ends, and cancels
+# its open calls. UNDOS fires once the caller's attempt has really stopped, and undoes its completed
+# calls.
 CALLS, CALLERS, UNDOS = "calls", "callers", "undos"
 
 
 class Called(Struct, array_like=True, frozen=True, gc=False):
-    """`wait` is what the caller waits for, `is_own` whether the call has created the job.
-    `outcome`: how it has completed, which `undo` is told. `has_failed`: it is a dead letter, or was
-    one."""
+    """One call of a child job by a durable function.
+
+    `wait` is the caller's wait for the job. `is_own` is true if the call created the job. `outcome`
+    is set when the job completes, and is passed to `undo`. `has_failed` is true if the job is or
+    was a dead letter.
+    """
 
     wait: Wait
     is_own: bool
@@ -39,7 +46,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Caller(Struct, array_like=True, gc=False):
-    """`calls` by job: what has completed stands behind all that has not, in the order of that."""
+    """The calls of one function, by job id. Completed calls are moved to the end of `calls`, so
+    they are in order of completion."""
 
     job_id: int
     calls: dict[int, Called]
@@ -60,19 +68,19 @@ class Callers(Rows[int, Caller]):
         return self._rows[job_id]
 
     def open_of(self, job_id: int) -> list[int]:
-        """The jobs that it has called and that have not ended."""
+        """Return the ids of the function's calls that have neither ended nor been abandoned."""
         row = self._rows.get(job_id)
         calls = row.calls.items() if row is not None else ()
         return [i for i, each in calls if each.is_open and not each.is_abandoned]
 
     def stopping_of(self, job_id: int) -> list[int]:
-        """The calls that it has abandoned and that may still complete."""
+        """Return the ids of the function's abandoned calls that may still complete."""
         row = self._rows.get(job_id)
         calls = row.calls.items() if row is not None else ()
         return [i for i, each in calls if each.is_open and each.is_abandoned]
 
     def callers_of(self, job_id: int) -> list[Caller]:
-        """The functions that would hear of the end of this job, in the order of their ids."""
+        """Return the functions that watch for the end of this job, ordered by id."""
         return [self._rows[each.id] for each in self._watched.of(job_id) if each.kind == CALLS]
 
     def abandon(self, row: Caller, job_id: int) -> None:
@@ -99,20 +107,20 @@ class Callers(Rows[int, Caller]):
         if caller not in self._rows:
             self.put(Caller(caller, {}))
         calls = self._rows[caller].calls
-        known = calls.setdefault(job_id, called)  # by its key it may be there already
+        known = calls.setdefault(job_id, called)  # A unique key may name a known job.
         if known.is_abandoned:
             calls[job_id] = replace(called, is_own=known.is_own)
         self._watched.add(job_id, Watcher(CALLS, caller))
 
     def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:
-        """It is kept if it may have to be undone."""
+        """Record that a call has completed. The call is kept only if it has an undo."""
         called = row.calls[job_id]
         self.remove(row, job_id)
         if called.undo is not None:
             row.calls[job_id] = replace(called, outcome=outcome)
 
     def fail(self, row: Caller, job_id: int) -> None:
-        """It is still watched, as a dead letter may live again."""
+        """Mark a call as failed. The job stays watched, because a dead letter can be retried."""
         row.calls[job_id] = replace(row.calls[job_id], has_failed=True)
 
     def forget_failed(self, caller: int) -> None:
@@ -139,5 +147,5 @@ class Callers(Rows[int, Caller]):
             for job_id, called in row.calls.items():
                 is_watched = Watcher(CALLS, row.job_id) in self._watched.of(job_id)
                 assert is_watched or called.outcome, (
-                    f"job {row.job_id} would not hear of the end of job {job_id}"
+                    f"job {row.job_id} does not watch its call, job {job_id}"
                 )

@@ -1,8 +1,10 @@
-"""Functions call other jobs: each is created in the entry that has its caller wait for it, and its
-end is saved in the entry that ends it. So no crash can double a call, or lose what it returned.
+"""Creates, cancels and undoes the child jobs that durable functions call.
 
-When a caller ends, its open calls are cancelled. If it has failed for good or was cancelled, the
-others are undone, the latest first.
+One log entry creates a child and opens the caller's wait. The entry that ends the child also saves
+its outcome for the caller. So a crash can neither duplicate a call nor lose its result.
+
+When a caller ends, its open calls are cancelled. If the caller failed permanently or was cancelled,
+its completed calls are undone (saga compensation), the latest first.
 
 From feature level 12 on, a call that another function waits for passes to that function instead of
 being cancelled. A running call that has an undo is asked to stop and stays in the table as
@@ -42,7 +44,7 @@ from cluster.machine.results import Rejected, Submitted
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
-AT_ONCE = 100  # jobs that are created or cancelled; others may run before the next ones
+AT_ONCE = 100  # jobs created or cancelled before yielding to the event loop
 ENDS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
 HEAR_AT_ONCE.add(CALLERS)
 
@@ -61,7 +63,7 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
         return Rejected.CONFLICT
     wait = replace(move.wait, awaited_job=called, opened_ms=state.now_ms)
     letter = tables.dead.get(called)
-    if letter is not None:  # it has the key for a while
+    if letter is not None:  # A dead letter still holds the unique key.
         functions(state).open(row, wait)
         error = letter.error_type, letter.error_message
         ended = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
@@ -80,7 +82,8 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
 
 
 def _adopt(state: State, caller: int, job_id: int, effects: Effects) -> None:
-    """If another function has abandoned this job, it is not undone under its new caller."""
+    """Take over a job that another function has abandoned, so that the job is not undone while its
+    new caller needs it."""
     callers = state.tables.callers
     for row in callers.callers_of(job_id):
         if row.calls[job_id].is_abandoned:
@@ -94,7 +97,7 @@ def _make_owner(row: Caller, job_id: int) -> None:
 
 
 def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
-    """It is as urgent as who waits for it."""
+    """Submit the called job, at least as urgent as its caller, and return its id."""
     group: LinkedGroup = move.groups[0]
     if group.spec.priority > job.kind.spec.priority:
         group = replace(group, spec=replace(group.spec, priority=job.kind.spec.priority))
@@ -111,7 +114,7 @@ def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejec
         if move.keys is not None:
             state.tables.job_keys.put(called, move.keys)
         else:
-            state.next_jobs.append(called)  # it may begin in this entry
+            state.next_jobs.append(called)  # The job may be assigned in this log entry.
     return called
 
 
@@ -168,7 +171,8 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
 
 
 def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
-    """What the caller has died of was repaired: when it lives again, it goes on from there."""
+    """Replace the failure record of a call that has since been retried and completed. When the
+    failed caller is retried, it continues with that result."""
     handled = followed(row) if state.level >= ISOLATION else 0
     records = tuple(
         replace(each, kind=ENDED, value=outcome, at_ms=state.now_ms, heard=REPAIRED * (n < handled))
@@ -190,7 +194,8 @@ def forget_call(state: State, watcher: Watcher, job_id: int, payload: bytes) -> 
 
 @on_revival(CALLERS)
 def wait_again(state: State, watcher: Watcher, job_id: int) -> None:
-    """What it died of may live again, too, and is then not called once more."""
+    """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
+    too, and must not be made a second time."""
     row = functions(state).find(job_id)
     for called_id, called in state.tables.callers.get(job_id).calls.items():
         if row is None or called_id not in state.tables.jobs or called.is_abandoned:
@@ -204,13 +209,13 @@ def wait_again(state: State, watcher: Watcher, job_id: int) -> None:
 def cancel_open(
     state: State, watcher: Watcher, finished: Finished, effects: Effects
 ) -> Steps[None]:
-    """Nobody waits for them any more."""
+    """Cancel the unfinished calls of a caller that has ended."""
     how = ENDS.get(finished.job.state, "was cancelled")
     yield from cancel_calls(state, watcher.id, how, effects)
 
 
 def cancel_calls(state: State, caller: int, why: str, effects: Effects) -> Steps[None]:
-    """Those that have not ended."""
+    """Cancel the calls of this caller that have not ended."""
     row = state.tables.callers.find(caller)
     live = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
     for count, job_id in enumerate(live, 1):
@@ -221,7 +226,8 @@ def cancel_calls(state: State, caller: int, why: str, effects: Effects) -> Steps
 
 
 def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) -> None:
-    """Jobs that others have submitted go on."""
+    """Close the caller's waits for a job and cancel the job, unless someone else submitted it or
+    another function takes it over."""
     called, function = row.calls[job_id], functions(state).find(row.job_id)
     if called.is_abandoned:
         return
@@ -257,7 +263,7 @@ def _pass_on(state: State, row: Caller, job_id: int) -> bool:
 
 
 def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:
-    """The function itself has cancelled what it waited for."""
+    """Close a wait that the function has cancelled, and cancel the call that it was for."""
     functions(state).close(row, wait)
     caller, job_id = state.tables.callers.find(row.job_id), wait.awaited_job
     if job_id and caller is not None and all(job_id != each.awaited_job for each in row.waits):
@@ -266,7 +272,8 @@ def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:
 
 @on_end(UNDOS)
 def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
-    """One after the other, as later calls may rest on earlier ones."""
+    """Undo the completed calls of a caller that failed or was cancelled. The undos run one at a
+    time, the latest call first, because later calls may depend on earlier ones."""
     callers, has_failed = state.tables.callers, finished.job.state == lifecycle.FAILED
     row = callers.get(watcher.id)
     done = [each for each in reversed(row.calls.values()) if each.outcome]
@@ -274,7 +281,7 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
         if not (has_failed and row.calls):
             callers.let_go(row.job_id)
         return
-    if callers.stopping_of(row.job_id):  # They are undone when the last of these has ended.
+    if callers.stopping_of(row.job_id):  # The undos start when the last abandoned call has ended.
         for job_id in [i for i, each in row.calls.items() if each.outcome]:
             callers.abandon(row, job_id)
         callers.let_go(row.job_id)
@@ -288,7 +295,7 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
 
 
 def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[int]:
-    """Each undo waits for the one before it. Returns the id of the last, or 0."""
+    """Create a chain of undo jobs, each waiting for the previous one. Return the last id, or 0."""
     before = 0
     for count, called in enumerate(done, 1):
         assert called.undo is not None
@@ -302,8 +309,8 @@ def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[i
 
 
 def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: int) -> None:
-    """The calls of a dead letter are being undone, and a retry has to wait for the last undo. Below
-    feature level 12 the function forgets all of its records."""
+    """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
+    the function also loses all of its records."""
     if state.level < ISOLATION:
         repeat(state, row.job_id, forgets=True)
     else:

@@ -32,7 +32,8 @@ def has_clean_up(state: State, job_id: int) -> bool:
 
 
 def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> bool:
-    """Returns False, with nothing changed, if the job has to be cancelled at once instead."""
+    """Record a cancellation and wake the function for its clean-up. Return False, with nothing
+    changed, if the job has to be cancelled at once instead."""
     if not cleans_up(state, job.id):
         return False
     table = state.tables.functions

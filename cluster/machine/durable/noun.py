@@ -1,4 +1,4 @@
-"""What is known of durable functions."""
+"""Declares the resource type of durable functions: tables, commands and error messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Its events; its functions go with their jobs."""
+    """Delete a tenant's stored events. Its functions are deleted with their jobs."""
     state.tables[AskedTopics].drop(tenant)
     for events in (state.tables[PastEvents], state.tables[Backlogs]):
         for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
@@ -36,10 +36,14 @@ NOUN = Noun(
     reducers=("durable.advancing",),
     forget=_forget,
     refusals={
-        Rejected.JOB_OVER: ("conflict", "a job that this one has to do with is over"),
+        Rejected.JOB_OVER: ("conflict", "a job that this request refers to has already finished"),
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),
         Rejected.TOO_LARGE: ("payload_too_large", "the results of the function are too large"),
-        Rejected.AFTER_REFUSED: ("conflict", "what was said before it was refused"),
+        Rejected.AFTER_REFUSED: (
+            "conflict",
+            "this change to the function was not applied because an earlier one was refused; "
+            "send it again",
+        ),
         Rejected.EVENTS_LOST: (
             "conflict",
             "Events for this wait were dropped to make room before the function first asked for "
@@ -61,6 +65,6 @@ NOUN = Noun(
             "A job that this function called is still running, and will be undone if it "
             "completes. Retry when that job has ended.",
         ),
-        Rejected.CALLED: ("conflict", "the function that called this job waits for it no more"),
+        Rejected.CALLED: ("conflict", "the function that called this job no longer waits for it"),
     },
 )

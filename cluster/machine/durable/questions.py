@@ -1,7 +1,8 @@
-"""What functions ask people. A question is opened with the wait that it is for, and ends with it,
-whatever ends that: an answer, the time that it had, or the end of its job.
+"""The table of questions that durable functions ask people, such as requests for approval.
 
-Those that have ended are remembered for a while, so that who comes late hears who was first.
+A question is opened together with a wait, and ends with that wait: by an answer, a timeout or the
+end of the job. Ended questions are kept for a while, so that a person who answers late learns who
+answered first.
 """
 
 from __future__ import annotations
@@ -27,19 +28,22 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.shift import Shift
 
-ROW_BYTES = 1_000  # of a question, beside its texts
-ENDED_MAX = 10_000  # that are remembered
+ROW_BYTES = 1_000  # overhead of a question, in addition to its texts
+ENDED_MAX = 10_000  # ended questions that are kept
 ANSWERED, OVER = "answered", "over"
 
 Name = Annotated[str, Meta(max_length=250)]
-Text = Annotated[str, Meta(max_length=100_000)]  # encrypted it is longer than it was
+Text = Annotated[str, Meta(max_length=100_000)]  # leaves room for the growth from encryption
 
 
 class Question(Struct, array_like=True, frozen=True, gc=False):
-    """`schema`: of the answer, as JSON. `to`: the channel by which people hear of it, at `tell_ms`
-    the next time and again after `remind_ms`; 0: not any more. `told` messages were sent, the last
-    one by the job `message`. Whoever has the `secret` may answer without a key. `end` is empty
-    while it is open."""
+    """A question that a durable function asks a person.
+
+    `schema` is the JSON Schema of the answer. `to` names the notification channel. The next
+    notification is due at `tell_ms` (0: none), and reminders follow every `remind_ms`. `told`
+    counts the notifications so far, and `message` is the job that sends the last one. Anyone who
+    has the `secret` may answer without an API key. `end` is empty while the question is open.
+    """
 
     text: Text
     schema: Annotated[bytes, Meta(max_length=1 << 20)]
@@ -62,12 +66,12 @@ class Question(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Counts with the results of functions, which are bounded, and shared among tenants."""
+        """The bytes that the question counts against the storage limit for function results."""
         return len(self.text) + len(self.note) + len(self.schema) + ROW_BYTES
 
 
 class AnswerQuestion(Struct, array_like=True, frozen=True, gc=False, tag=145):
-    """`value` is JSON, `by` says for people who gives it."""
+    """Answer an open question. `value` is JSON, and `by` is the display name of who answers."""
 
     question_id: Id
     value: Annotated[bytes, Meta(max_length=10 << 20)]
@@ -75,8 +79,9 @@ class AnswerQuestion(Struct, array_like=True, frozen=True, gc=False, tag=145):
 
 
 class TellQuestion(Struct, array_like=True, frozen=True, gc=False, tag=146):
-    """Have people told of it, by the jobs `messages`, and again at `next_ms`; 0: never. Refused
-    unless so many messages were `told` before."""
+    """Create the notification jobs `messages` for a question, and schedule the next reminder for
+    `next_ms` (0: never). The command is rejected unless `told` equals the number of notifications
+    so far."""
 
     question_id: Id
     told: Count
@@ -85,7 +90,7 @@ class TellQuestion(Struct, array_like=True, frozen=True, gc=False, tag=146):
 
 
 class Questions(Rows[int, Question]):
-    """The table: open ones by age, and those that ended last."""
+    """The table of open questions, oldest first, and of the most recently ended ones."""
 
     section, row = "questions", Question
 
@@ -93,8 +98,8 @@ class Questions(Rows[int, Question]):
         super().__init__()
         self.open: SortedDict = SortedDict()  # id -> Question
         self.ended: dict[int, Question] = {}
-        self.of_queue: dict[str, SortedList] = {}  # ids of open ones
-        self.to_tell = SortedList()  # (when, id)
+        self.of_queue: dict[str, SortedList] = {}  # ids of open questions
+        self.to_tell = SortedList()  # (notification time, id)
 
     def __len__(self) -> int:
         return len(self.open) + len(self.ended)
@@ -107,7 +112,7 @@ class Questions(Rows[int, Question]):
         return found or self.ended.get(question_id)
 
     def page(self, queues: Collection[str] | None, after: int, limit: int) -> list[Question]:
-        """The next open ones, the oldest first; of these queues, or of all."""
+        """Return a page of open questions, oldest first. With `queues` None, all queues count."""
         if queues is None:
             ids = self.open.irange(after, inclusive=(False, True))
         else:
@@ -139,7 +144,7 @@ class Questions(Rows[int, Question]):
             self.to_tell.remove((row.tell_ms, row.id))
 
     def end(self, question_id: int, end: str = OVER, by: str = "", now_ms: int = 0) -> None:
-        """Does nothing if it has ended before."""
+        """Close a question and drop its texts. Do nothing if it has already ended."""
         row: Question | None = self.open.get(question_id)
         if row is not None:
             self.put(
@@ -161,9 +166,9 @@ class Questions(Rows[int, Question]):
 
     def check(self) -> None:
         rows = list(self.open.values())
-        assert not any(row.end for row in rows), "a question is open that has ended"
+        assert not any(row.end for row in rows), "an ended question is listed as open"
         assert list(self.to_tell) == sorted((r.tell_ms, r.id) for r in rows if r.tell_ms)
-        assert sum(map(len, self.of_queue.values())) == len(rows), "questions by queue"
+        assert sum(map(len, self.of_queue.values())) == len(rows), "the queue index is wrong"
         assert len(self.ended) <= ENDED_MAX, "too many ended questions are remembered"
 
 
@@ -171,14 +176,14 @@ def questions(state: State) -> Questions:
     return state.tables[Questions]
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = questions(state).find(command.question_id)
     told = row and {"job": row.job_id, "queue": row.queue, "end": row.end, "by": row.by}
     return f"question {command.question_id}", told
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """The tenant's ended questions. Its open ones have ended with their jobs."""
+    """Delete a tenant's ended questions. Its open ones have ended with their jobs."""
     if state.level >= ISOLATION:
         ended = state.tables[Questions].ended
         for row in [row for row in ended.values() if row.queue.startswith(f"{tenant}.")]:
@@ -193,9 +198,12 @@ NOUN = Noun(
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},
     reducers=("durable.answering",),
-    look=_look,
+    look=_audit_view,
     forget=_forget,
     refusals={
-        Rejected.UNKNOWN: ("unknown_question", "no question has this id, or it was long ago"),
+        Rejected.UNKNOWN: (
+            "unknown_question",
+            "no question has this id, or it ended too long ago to be remembered",
+        ),
     },
 )

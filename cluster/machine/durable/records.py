@@ -1,6 +1,7 @@
-"""What is kept of a job whose function saves its steps, and what its worker says of them.
+"""The step journal of a durable function, and the moves with which a worker changes it.
 
-Names and values are JSON text, or envelopes of it, which nobody here looks into.
+Names and values are JSON text, possibly in encrypted envelopes. The state machine never parses
+them.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from cluster.machine.jobs.notes import NoteText
 from cluster.plan import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME
 
-# How something ended. SLEPT: at `at_ms`, which may be ahead. HEARD: by an `event`. MISSED: nothing
-# came in time. ENDED: the job that was waited for, which has completed. BROKEN: it has not. ANSWER:
-# to a question, and whose stands as `event`. SILENCE: nobody answered in time.
+# Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. HEARD: `event`
+# arrived. MISSED: a wait timed out. ENDED: the awaited job completed. BROKEN: the awaited job ended
+# without completing. ANSWER: a question was answered by the person named in `event`. SILENCE: a
+# question timed out.
 COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
 # From feature level 12 on; see `cancelling.py`. CLEAN_UP: the function has steps to run when it is
 # cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was the
@@ -26,14 +28,14 @@ COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE =
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
-EVENTS_MAX = 20  # that one wait is for
+EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
-ROW_BYTES = 200  # of a record or a wait, beside its texts
+ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
 
 Text = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
-if TYPE_CHECKING:  # So that the type checker finds code that takes a handle for bytes.
+if TYPE_CHECKING:  # Lets the type checker find code that mistakes a file handle for bytes.
 
     class Value(Protocol):
         def __len__(self) -> int: ...
@@ -54,12 +56,13 @@ encode_with_values = msgpack.Encoder(enc_hook=_read_value).encode
 
 
 class Record(Struct, array_like=True, frozen=True, gc=False):
-    """Something that a function has behind it. `began`: so many records were there when it
-    began. `heard`: the number of its `event`.
+    """A journal entry for a step, sleep, call or wait. `began` is the number of records that
+    existed when the operation began. `heard` is the sequence number of the received `event`.
 
     In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). Its
     `len()` is free. `bytes()` may read from disk, so the machine does that only in rare cases, and
-    the API reads through `step_store.with_values`. Encode records with `encode_with_values`."""
+    the API reads through `step_store.with_values`. Encode records with `encode_with_values`.
+    """
 
     name: Text
     kind: Count
@@ -77,9 +80,11 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
-    """Something that a function waits for and that others end, until `due_ms`; 0: for as long as it
-    takes. `number` is the worker's own, `question` the id of what people are asked, which has
-    `weight` bytes."""
+    """An open wait of a function for an event, a job or an answer.
+
+    The wait times out at `due_ms` (0: never). The worker chooses `number`. `question` is the id of
+    the question that the wait is for, and `weight` is the size of that question in bytes.
+    """
 
     number: Id
     name: Text
@@ -97,11 +102,15 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Function(Struct, array_like=True, gc=False):
-    """A job that has records or waits. `attempt` is the one that said something last, `said` the
-    number of what it said. `away`: the attempt that has left because nothing but waits was to be
-    done. `heard`: by name, the last event that it has got. `restarts`: how often people had it
-    repeat what was done. `times_away`: how often it has left, the last time at `left_ms`.
-    `tenant`: whose share of the room it takes, `size` how much of it."""
+    """The durable state of one job: its records and open waits.
+
+    * `attempt`, `said`: the attempt that made the last move, and the number of that move.
+    * `away`: the attempt that suspended, and freed its worker, because it could only wait.
+    * `heard`: the number of the last event received, by event name.
+    * `restarts`: how often the function was retried by hand or renewed.
+    * `times_away`, `left_ms`: how often the function has suspended, and when it last did.
+    * `tenant`, `size`: whose storage share the function uses, and how many bytes.
+    """
 
     job_id: int
     records: tuple[Record, ...] = ()
@@ -131,7 +140,8 @@ class Function(Struct, array_like=True, gc=False):
 
 
 class _Move(Struct, array_like=True, frozen=True, gc=False):
-    """What an attempt says, numbered from 1 on: what is repeated is booked once."""
+    """One change that an attempt makes to its function. Moves are numbered from 1, so that a
+    repeated move is applied only once."""
 
     job_id: Id
     attempt: Count
@@ -139,37 +149,43 @@ class _Move(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Save(_Move, array_like=True, frozen=True, gc=False, tag=0):
-    """Something has ended. `ends`: a wait, which is refused if others have ended that before."""
+    """Append a record. If `ends` is set, also close the wait with that number. The move is rejected
+    if that wait has already ended."""
 
     record: Record
     ends: Id = 0
 
 
 class Await(_Move, array_like=True, frozen=True, gc=False, tag=1):
-    """Something that others end is waited for from now on."""
+    """Open a wait for an event, a message or the answer to `question`."""
 
     wait: Wait
     question: Question | None = None
 
 
 class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
-    """Nothing is left to do before `run_at_ms`, unless a wait ends. `known` waits were ended by
-    others; if there are more, the function has to look at them first."""
+    """Suspend the function until `run_at_ms`, or until a wait ends.
+
+    `known` is the number of records that the worker has seen and did not save itself. If there are
+    more, the move is rejected, because the function has to process them first.
+    """
 
     known: Count
     run_at_ms: Ms
 
 
 class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):
-    """Nobody waits for this any more."""
+    """Close a wait that the function has cancelled."""
 
     wait: Id
 
 
 class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
-    """Create the only job of `groups`, and wait for its end. `undo` takes back what it has done, if
-    the function fails for good. `end`: of the job that has its unique key, which only the history
-    knows."""
+    """Create the only job of `groups`, and wait for it to end.
+
+    `undo` compensates for the job if the function fails permanently. `end` is the outcome of a
+    finished job that has the same unique key and exists only in the history.
+    """
 
     wait: Wait
     groups: Annotated[list[LinkedGroup], Meta(min_length=1, max_length=1)]
@@ -180,14 +196,15 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
-    """The function has no end: its job begins anew, with this payload and no records. It keeps what
-    it has heard."""
+    """Restart the function with this payload and an empty journal (continue-as-new). The function
+    keeps its position in each sequence of events."""
 
     payload: Text
 
 
 class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
-    """The answer to a message that the function has received, or the reason why it `rejects` it."""
+    """Reply to a received message. If `rejects` is true, `value` is the reason for the
+    rejection."""
 
     message_id: Id
     value: Text
@@ -195,20 +212,22 @@ class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
 
 
 class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
-    """A part of the function's state, for anybody who may read its payloads."""
+    """Publish a named value of the function's state to everyone who may read its payloads."""
 
     name: EventName
     value: Text
 
 
 class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
-    """Further messages for this job are refused."""
+    """Close the job's mailbox, so that further messages are refused."""
 
 
 class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
-    """The receive that got this message was cancelled, and no later one has taken it over. The id
-    0 withdraws the earlier moves of this kind. With `record`, the move is about a named event
-    instead: only a cancelled wait has got the event in the record of this number."""
+    """Give back a message whose receive was cancelled and that no later receive has taken over.
+
+    The id 0 withdraws the earlier moves of this kind. With `record`, the move gives back a named
+    event instead: the event in the record of that number, which reached only a cancelled wait.
+    """
 
     message_id: Id
     record: Count = 0
@@ -219,14 +238,17 @@ Says = Save | Await | Leave | Close | Call | Renew | MailboxMove
 
 
 class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):
-    """The job that was submitted last in this batch begins with what another one had done. The
-    records are as they are stored, also if that is encrypted. Names no job."""
+    """Start the job that was submitted last in this batch with records copied from another job.
+
+    The records are in their stored form, which may be encrypted. `job_id` is not used.
+    """
 
     records: tuple[Record, ...]
 
 
 class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):
-    """`worker_id` 0 accepts whoever holds the attempts."""
+    """Apply the moves of one or more functions. With `worker_id` 0, the command does not check
+    which worker holds the attempts."""
 
     worker_id: Id
     moves: list[Says | Begin]

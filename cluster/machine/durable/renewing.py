@@ -1,4 +1,4 @@
-"""Functions without an end begin again, or they would have ever more steps behind them."""
+"""Restarts an endless function with an empty journal (continue-as-new), to bound its size."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from quorate.wire.durable import UNCLAIMED_EVENT
 
-# In `Function.heard`, before the number of a record. The value is the attempt that gave the event
-# back. No name of an event has this character.
+# Prefix of a record number in `Function.heard`. The value is the attempt that gave the event back.
+# No event name contains this character.
 UNCLAIMED = "\t"
 
 
 def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
-    """Only a cancelled wait has got the event in the record of this number."""
+    """Note that the event in the record of this number reached only a cancelled wait."""
     record = row.records[number - 1] if number <= len(row.records) else None
     if record is None or record.kind != HEARD or record.event.startswith(MAILBOX):
         return Rejected.NOT_READY
@@ -33,9 +33,11 @@ def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
 
 
 def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
-    """The events that this attempt has given back, as the first records of the next round. There
-    the function's next wait for such an event takes it over. What earlier attempts have given back
-    does not count, because a replay may have gone another way."""
+    """Return the events that this attempt gave back, as the first records of the next round.
+
+    The function's next wait for such an event takes it over. Events that earlier attempts gave back
+    are ignored, because a replay may have taken another path.
+    """
     heard = row.heard or {}
     noted = {int(key[1:]): by for key, by in heard.items() if key.startswith(UNCLAIMED)}
     if not noted:
@@ -49,7 +51,8 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
 
 
 def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
-    """What its calls have done stays, whatever becomes of it from now on."""
+    """Restart the function with a new payload. Open calls are cancelled, and completed calls will
+    never be undone, even if the function fails later."""
     table = functions(state)
     at_once(cancel_calls(state, job.id, "began again without it", effects))
     state.tables.callers.let_go(job.id)

@@ -1,4 +1,4 @@
-"""What a function keeps of its steps when a person has its job run again."""
+"""Decides which step records a durable function keeps when a user retries its job."""
 
 from __future__ import annotations
 
@@ -44,13 +44,14 @@ def has_begun(state: State, job_id: int) -> bool:
 
 
 def followed(row: Function) -> int:
-    """So many of the first records had been saved before some completed step or call began."""
+    """Return how many records had been saved when the last completed step or call began."""
     done = (each for each in row.records if each.kind in (COMPLETED, ENDED))
     return max((each.began for each in done if not _is_undone(each)), default=0)
 
 
 def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
-    """A retry makes these calls again, unless it continues the clean-up of a cancelled job."""
+    """Mark these calls as undone. A retry makes them again, unless it continues the clean-up of a
+    cancelled job."""
     table = state.tables.functions
     if (row := table.find(job_id)) is not None:
         records = tuple(
@@ -61,7 +62,7 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
 
 
 def why_not_repeated(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
-    """Why a retry that keeps the completed steps of this dead letter is refused."""
+    """Return why this dead letter cannot be retried with its completed steps kept, or None."""
     row = state.tables.functions.find(job_id)
     if row is None or state.level < ISOLATION or failed_steps == REPEAT:
         return None
@@ -90,9 +91,12 @@ def repeat(
     forgets: bool = False,
     failed_steps: int = REPEAT,
 ) -> bool:
-    """Keeps the `first` records. Without `first` it keeps all but the failures, or none if it
-    `forgets`. With KEEP the failures that steps have followed stay, too. Calls that were undone
-    stay only together with a cancellation. Returns whether the job has a function."""
+    """Trim a function's records for a retry. Return whether the job has a function.
+
+    With `first`, keep that many records. Otherwise keep all records except failures, or none if
+    `forgets` is true. With KEEP, failures that other steps have followed stay too. Calls that were
+    undone stay only together with a cancellation.
+    """
     table = state.tables.functions
     row = table.find(job_id)
     if row is None:
@@ -100,7 +104,7 @@ def repeat(
     table.close_all(job_id)
     if forgets:
         state.tables.callers.forget_failed(job_id)
-    if first is not None:  # what had failed by then belongs to the way that it went
+    if first is not None:  # Earlier failures stay: they decided the function's path.
         kept = [n < first and each.kind != TRIED for n, each in enumerate(row.records)]
     else:
         handled = followed(row) if failed_steps == KEEP else 0
@@ -110,15 +114,15 @@ def repeat(
         ]
     if not any(each.kind == CANCELLED for each in compress(row.records, kept)):
         kept = [kept[n] and not _is_undone(each) for n, each in enumerate(row.records)]
-    row.heard = _heard(row, kept)
+    row.heard = _rewound_positions(row, kept)
     state.tables.mailboxes.rewind(job_id, row.records, kept)
-    table.put_records(row, _only(row.records, kept))
+    table.put_records(row, _filter_records(row.records, kept))
     row.restarts, row.away = row.restarts + 1, 0
     return True
 
 
 def begin(state: State, records: tuple[Record, ...]) -> None:
-    """The job of the last submission has these behind it. One that was there before goes on."""
+    """Give these records to the job that was just submitted, unless that job existed before."""
     submitted, table = state.submitted, state.tables.functions
     if submitted is None or submitted.replayed:
         return
@@ -129,8 +133,8 @@ def begin(state: State, records: tuple[Record, ...]) -> None:
         repeat(state, job.id, len(records))
 
 
-def _only(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]:
-    """`began` goes on counting those that were there before."""
+def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]:
+    """Return the kept records, with `began` adjusted to count only kept records."""
     before = [*accumulate(kept, initial=0)]
     return tuple(
         replace(each, began=before[min(each.began, len(records))])
@@ -139,8 +143,8 @@ def _only(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]
     )
 
 
-def _heard(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
-    """Events of which the function no longer knows come again."""
+def _rewound_positions(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
+    """Rewind the function's event positions, so that events in dropped records arrive again."""
     heard = dict(row.heard or {})
     for each, is_kept in zip(row.records, kept, strict=True):
         if each.event and not is_kept and not each.event.startswith(MAILBOX):

@@ -37,17 +37,17 @@ from cluster.machine.results import Rejected
 from cluster.machine.state import State
 from cluster.plan import key_bucket
 
-BYTES_MAX = 128 << 20  # of all backlogs; more than the last events of all names can take
-BYTES_SHARE = 4 << 20  # that a tenant can use however much the others hold
+BYTES_MAX = 128 << 20  # all backlogs together; exceeds what the last events of all names need
+BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use
 NAME_BYTES_MAX = 64 << 20
-HOLD_MS = 5_000  # until an event that had to stay is a candidate again
+HOLD_MS = 5_000  # until a protected event is considered for eviction again
 RECHECK_MIN_MS, RECHECK_MAX_MS = 60_000, 86_400_000  # for an event whose ttl has passed
 DROPPED_AT_ONCE = 200
-LOSS_REPORTED = "\n"  # before a name in `Function.heard`; no name of an event has this character
+LOSS_REPORTED = "\n"  # key prefix in `Function.heard`; never part of an event name
 
 
 def tenant_of(state: State, name: str) -> str:
-    """The tenant whose room an event takes, or "" for no tenant."""
+    """Return the tenant whose storage share an event uses, or "" for no tenant."""
     row = state.tables[Backlogs].by_name.get(name)
     if row is not None:
         return row.tenant
@@ -114,7 +114,8 @@ def is_asked_for(state: State, name: str) -> bool:
 
 
 def slow_reader(state: State, row: Backlog) -> int:
-    """A live function that reads this name and has not received its first kept event, or 0."""
+    """Return the id of a live function that reads this name and has not received the first kept
+    event, or 0."""
     first, tables = row.events[0], state.tables
     for job_id in row.readers or ():
         function = tables.functions.find(job_id)
@@ -164,7 +165,7 @@ def _store(state: State, row: Backlog) -> None:
 
 
 def keep(state: State, event: PastEvent) -> None:
-    """The caller has made room for the event."""
+    """Append an event to its backlog. The caller must have made room for it."""
     table = state.tables[Backlogs]
     row = table.by_name.get(event.name)
     if row is None:
@@ -199,13 +200,13 @@ def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
 
 
 def note_wait(state: State, wait: Wait) -> None:
-    """Events of the topics that a function waits for are protected from now on."""
+    """Protect events of the topics of this wait from eviction from now on."""
     for name in wait.events:
         state.tables[AskedTopics].add(name, tenant_of(state, name))
 
 
 def note_read(state: State, job_id: int, name: str, number: int) -> None:
-    """A function has received this event, so the following events of the name are kept for it."""
+    """Note that a function received this event, so that later events of the name are kept."""
     table = state.tables[Backlogs]
     row = table.by_name.get(name)
     if row is None:
@@ -239,7 +240,7 @@ def report_loss(state: State, function: Function, wait: Wait) -> bool:
 
 
 def take_over(state: State) -> None:
-    """The cluster reaches level 12: move the events of `PastEvents` into backlogs."""
+    """Move the events of `PastEvents` into backlogs when the cluster reaches feature level 12."""
     past = state.tables[PastEvents]
     for event in past.take_all():
         keep(state, event)

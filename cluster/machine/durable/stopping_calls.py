@@ -43,7 +43,7 @@ def may_finish(state: State, job_id: int) -> bool:
 
 
 def ask_to_stop(state: State, job: Job, effects: Effects) -> None:
-    """The job runs. It is not retried after this attempt."""
+    """Ask the worker to stop a running job. The job is not retried after this attempt."""
     extra = extra_of(job)
     if not extra.stop_by_ms:
         extra.stop_by_ms = state.now_ms + STOP_MS

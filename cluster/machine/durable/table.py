@@ -1,7 +1,8 @@
-"""The table of durable functions, and that of the events that they may still ask for.
+"""The table of durable functions, and the table of past events that they may still wait for.
 
-A function gets each event of a name once and in order, from the creation of its job on, also those
-that came before it began to wait. So a name keeps its events for a while, not only its last one.
+A function receives each event of a name once and in order, from the creation of its job on. This
+includes events that arrived before the function began to wait, so several events are kept per
+name.
 """
 
 from __future__ import annotations
@@ -35,16 +36,16 @@ if TYPE_CHECKING:
 # the memory of every node, and large values, which are on disk, have a limit of their own.
 BYTES_MAX = 1 << 30
 LARGE_BYTES_MAX = 64 << 30
-# A tenant may have so many times what is still free: four fifths while it is alone, and those who
-# come later always find something.
+# A tenant may use this multiple of the space that is still free. A single tenant can thus fill four
+# fifths, and later tenants always find some room.
 SHARE = 4
-PREFIX = "p:"  # of past events among the keys that expire
-OF_NAME_MAX = 1_000  # events of one name that are kept
-EVENT_BYTES_MAX = 64 << 20  # of all events that are kept
+PREFIX = "p:"  # marks past events among the expiry timer keys
+OF_NAME_MAX = 1_000  # events kept per name
+EVENT_BYTES_MAX = 64 << 20  # all kept events together
 
 
 def tenant_of(job: Job) -> str:
-    """Whose share of the room the records of this job take."""
+    """Return the tenant whose storage share the records of this job use."""
     return prefix_owner(job.kind.spec.queue)
 
 
@@ -54,19 +55,19 @@ class Functions:
 
     def __init__(self) -> None:
         self.by_job: dict[int, Function] = {}
-        # Who waits for an event, by its name. Mostly it is one: a dict of its own would take more
-        # than all else that is kept of it.
+        # The ids of waiting jobs, by event name. A single job, the usual case, is stored as a plain
+        # int, because a dict would take more memory than the rest of the function.
         self._waiting: dict[str, int | dict[int, None]] = {}
         self.size_bytes = 0
         self.bytes_of = Counter[str]()  # by tenant
         self.large = Usage()  # the part of those bytes that is in large values
-        # Hints for the node's step store, which resets them. They are not replicated state: the
-        # jobs that have got large values, each with the place of its first such record; the bytes
-        # of these values; and the bytes of those that are gone.
+        # Hints for the node's step store, which resets them. They are not replicated state. `fresh`
+        # maps each job with new large values to the index of its first such record. The counters
+        # are the bytes of those values, and the bytes of deleted values.
         self.fresh: dict[int, int] = {}
         self.fresh_bytes = self.freed_bytes = 0
-        self._tenants: dict[str, str] = {}  # their names, which rows share
-        self.questions = Questions()  # as `Tables` has them: each ends with its wait
+        self._tenants: dict[str, str] = {}  # interned tenant names
+        self.questions = Questions()  # shared with `Tables`; a question ends with its wait
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -87,7 +88,7 @@ class Functions:
         return self.by_job.get(job_id)
 
     def new(self, job: Job) -> Function:
-        """It is in the table as soon as it has anything."""
+        """Return an empty row. It enters the table with its first record or wait."""
         tenant = tenant_of(job)
         return Function(job.id, tenant=self._tenants.setdefault(tenant, tenant))
 
@@ -127,17 +128,17 @@ class Functions:
         )
 
     def was_moved_by(self, job_id: int, attempt: int) -> bool:
-        """Whether this attempt has saved anything."""
+        """Whether this attempt has made any move."""
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
 
     def waiting_for(self, event: str) -> list[Function]:
-        """In the order of their jobs, which is the same everywhere."""
+        """Return the functions that wait for an event, ordered by job id for determinism."""
         jobs = self._waiting.get(event, {})
         return [self.by_job[i] for i in (sorted(jobs) if isinstance(jobs, dict) else (jobs,))]
 
     def add(self, row: Function, record: Record, size: int = 0) -> None:
-        """`size` is that of the record, for who has asked for it."""
+        """Append a record. Pass `size` if the record's size is already known."""
         self.by_job[row.job_id] = row
         row.records += (record,)
         size = size or record.size
@@ -148,7 +149,7 @@ class Functions:
             self._add_large(row, length, len(row.records) - 1)
 
     def put_records(self, row: Function, records: tuple[Record, ...]) -> None:
-        """In place of those that it has."""
+        """Replace all records of a function."""
         size = sum([each.size for each in records]) - sum([each.size for each in row.records])
         self._remove_large(row)
         row.records = records
@@ -183,13 +184,13 @@ class Functions:
                 del self._waiting[event]
 
     def close_all(self, job_id: int) -> None:
-        """The attempt that comes next opens its waits anew."""
+        """Close all waits of a job. Its next attempt opens them again."""
         row = self.by_job.get(job_id)
         for wait in row.waits if row is not None else ():
             self.close(self.by_job[job_id], wait)
 
     def drop(self, job_id: int) -> Function | None:
-        """The job is over: what it had, without waits."""
+        """Remove a finished job's row and return it, with its waits closed."""
         self.close_all(job_id)
         row = self.by_job.pop(job_id, None)
         if row is not None:
@@ -198,7 +199,7 @@ class Functions:
         return row
 
     def is_woken(self, job_id: int, since_ms: int) -> bool:
-        """Whether others have ended a wait of this function since then."""
+        """Whether something outside this function has ended one of its waits since `since_ms`."""
         row = self.find(job_id)
         for record in reversed(row.records if row is not None else ()):
             if record.at_ms < since_ms:
@@ -208,7 +209,7 @@ class Functions:
         return False
 
     def is_away(self, job_id: int, attempt: int) -> bool:
-        """Whether this attempt has left its worker, as nothing but waits was to be done."""
+        """Whether this attempt has suspended and freed its worker."""
         row = self.by_job.get(job_id)
         return row is not None and row.away == attempt > 0
 
@@ -228,30 +229,31 @@ class Functions:
         sizes = Counter[str]()
         for row in self.by_job.values():
             size = sum([each.size for each in row.records]) + sum([each.size for each in row.waits])
-            assert row.size == size, f"function {row.job_id} has another size"
+            assert row.size == size, f"function {row.job_id} has a wrong size"
             sizes[row.tenant] += row.size
-        assert sizes == self.bytes_of, "bytes of steps"
-        assert sizes.total() == self.size_bytes, "bytes of all steps"
+        assert sizes == self.bytes_of, "the step bytes per tenant are wrong"
+        assert sizes.total() == self.size_bytes, "the total of step bytes is wrong"
         large = Usage()
         for row in self.by_job.values():
             large.add(row.tenant, _large_bytes(row.records))
-        assert large.by_owner == self.large.by_owner, "bytes of large values"
+        assert large.by_owner == self.large.by_owner, "the bytes of large values are wrong"
         waiting: dict[str, dict[int, None]] = {}
         for job_id, row in self.by_job.items():
-            assert row.job_id == job_id, f"function {job_id} has another id"
+            assert row.job_id == job_id, f"function {job_id} is stored under a wrong id"
             for event in (event for wait in row.waits for event in wait.events):
                 waiting.setdefault(event, {})[job_id] = None
         known = {
             event: jobs if isinstance(jobs, dict) else {jobs: None}
             for event, jobs in self._waiting.items()
         }
-        assert waiting == known, "other functions wait for events than is known"
+        assert waiting == known, "the index of waiting functions is wrong"
         asked = [wait.question for row in self.by_job.values() for wait in row.waits]
-        assert {*filter(None, asked)} == {*self.questions.open}, "others are asked than waited for"
+        assert {*filter(None, asked)} == {*self.questions.open}, "open questions and waits differ"
 
 
 def _fits(row: Function, own: int, total: int, limit: int) -> bool:
-    """The last eighth is for those that have begun: they give room back when they end."""
+    """Whether the usage is within the tenant's share. The last eighth of the limit is reserved for
+    functions that already have records, because they free space when they finish."""
     return own <= SHARE * ((limit if row.records else limit // 8 * 7) - total)
 
 
@@ -261,7 +263,7 @@ def _large_bytes(records: Sequence[Record]) -> int:
 
 def _set_back(record: Record, shift: Shift) -> Record:
     at_ms = shift.past(record.at_ms)
-    if record.kind == SLEPT:  # it may last
+    if record.kind == SLEPT:  # The sleep may not have ended yet.
         at_ms = shift.due(record.at_ms, record.at_ms - record.took_ms)
     return replace(record, at_ms=at_ms)
 
@@ -271,8 +273,12 @@ def _weight(rows: Sequence[Function]) -> int:
 
 
 class PastEvent(Struct, array_like=True, frozen=True, gc=False):
-    """`number` grows with each event, whatever its name. Jobs from `before_job` on were created
-    after it: times do not tell, as much happens in a millisecond, and time may be set back."""
+    """An event that is kept for functions that wait for it later.
+
+    `number` is a sequence number across all event names. Jobs with ids from `before_job` on were
+    created after the event. Timestamps cannot decide that order, because much happens in one
+    millisecond and time may be set back.
+    """
 
     name: str
     number: int
@@ -286,7 +292,7 @@ class PastEvent(Struct, array_like=True, frozen=True, gc=False):
 
 
 class EventColumns(Struct, array_like=True, gc=False):
-    """Some of them in a snapshot, and the number of the last event ever."""
+    """A snapshot record with some past events and the last sequence number that was issued."""
 
     last: int
     events: list[PastEvent]
@@ -305,7 +311,7 @@ class PastEvents:
         self._bytes = 0
 
     def __len__(self) -> int:
-        return self.last  # the number of the last one is kept for ever
+        return self.last  # The last sequence number must always be stored.
 
     def records(self) -> Iterator[EventColumns]:
         if not self._all:
@@ -326,7 +332,7 @@ class PastEvents:
         return self.last
 
     def put(self, event: PastEvent) -> None:
-        """The oldest give way, those of its name first."""
+        """Store an event. At a limit, evict the oldest events: first of its name, then of all."""
         self._add(event)
         if len(self.by_name[event.name]) > OF_NAME_MAX:
             self._drop_first(event.name)
@@ -347,14 +353,14 @@ class PastEvents:
             del self.by_name[name]
 
     def expire(self, name: str, by_ms: int) -> None:
-        """Events of one name may be kept for different times: each goes with those before it."""
+        """Drop the last expired event of this name and all before it. Their ttls may differ."""
         events = self.by_name.get(name, ())
         gone = max((n for n, e in enumerate(events, 1) if e.expires_ms <= by_ms), default=0)
         for _ in range(gone):
             self._drop_first(name)
 
     def after(self, name: str, number: int, job_id: int) -> PastEvent | None:
-        """The first one that came later, and after this job."""
+        """Return the first event of this name after `number` and after the job's creation."""
         return next(
             (e for e in self.by_name.get(name, ()) if e.number > number and e.before_job > job_id),
             None,
@@ -378,6 +384,8 @@ class PastEvents:
 
     def check(self) -> None:
         events = [event for events in self.by_name.values() for event in events]
-        assert sum([event.size for event in events]) == self._bytes, "bytes of past events"
-        assert {event.number: event for event in events} == {**self._all}, "other past events"
+        assert sum([event.size for event in events]) == self._bytes, "the event bytes are wrong"
+        assert {event.number: event for event in events} == {**self._all}, (
+            "the event indexes differ"
+        )
         assert all(self.by_name.values()), "a name without events is kept"

@@ -1,4 +1,4 @@
-"""What ends the waits of functions, and what becomes of those that have left for one."""
+"""Ends the waits of durable functions, delivers events, and resumes suspended functions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.unfinished import due_now
 from cluster.machine.state import State
 
-TOLD_AT_ONCE = 500
+DELIVERED_AT_ONCE = 500
 
 
 def functions(state: State) -> Functions:
@@ -31,7 +31,8 @@ def end_wait(
     event: str = "",
     heard: int = 0,
 ) -> None:
-    """Others have ended it: its function hears of that, or begins anew if it has left."""
+    """End a wait with a record. Notify the function's worker if the job is running, or make the job
+    due if the function has suspended."""
     table, job = functions(state), state.own(row.job_id)
     took_ms = max(state.now_ms - wait.opened_ms, 0)
     attempt = 0 if job is None else job.attempt
@@ -49,11 +50,11 @@ def end_wait(
 
 
 def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
-    """Tell the functions that wait for an event, and keep it for others. Returns how many had
-    waited."""
+    """Deliver an event to the functions that wait for it, and keep it for later waits. Return the
+    number of functions that received it."""
     if state.level < RELAYS:
         return 0
-    events, told = state.tables[PastEvents], 0
+    events, delivered = state.tables[PastEvents], 0
     past = PastEvent(
         event.name, events.next_number(), event.payload, state.next_job_id, event.expires_ms
     )
@@ -63,7 +64,7 @@ def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int
         events.put(past)
         state.timers.expire_key(PREFIX + event.name, event.expires_ms)
     for count, row in enumerate(functions(state).waiting_for(event.name), 1):
-        if count % TOLD_AT_ONCE == 0:
+        if count % DELIVERED_AT_ONCE == 0:
             yield
         wait = next(
             (
@@ -75,8 +76,8 @@ def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int
         )
         if wait is not None:
             take_event(state, row, wait, past, effects)
-            told += 1
-    return told
+            delivered += 1
+    return delivered
 
 
 def next_event(state: State, row: Function, name: str) -> PastEvent | None:
@@ -91,10 +92,10 @@ def next_event(state: State, row: Function, name: str) -> PastEvent | None:
 def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
     row.heard = {**(row.heard or {}), event.name: event.number}
     retention.note_read(state, row.job_id, event.name, event.number)
-    name = next(name for name in wait.events if name == event.name)  # one text for both
+    name = next(name for name in wait.events if name == event.name)  # Share one string object.
     end_wait(state, row, wait, HEARD, event.payload, effects, name, event.number)
 
 
 def forget_event(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Timer: some events of this name are not kept any longer."""
+    """Timer: drop the expired events of this name."""
     state.tables[PastEvents].expire(name, due_ms)

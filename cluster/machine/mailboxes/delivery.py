@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 
 def state_signal(job_id: int) -> int:
-    """The number in `Effects.others_ended` that tells readers of a change of this job's state."""
+    """Return the number in `Effects.others_ended` that signals a change of published state."""
     return -job_id
 
 
 def mailbox_of(state: State, job_id: int) -> Mailbox | None:
-    """The mailbox of a live job, if it has one. An undo may have brought the job back."""
+    """Return the mailbox of a live job, or None. Cancel its expiry if an undo restored the job."""
     table = state.tables.mailboxes
     box = table.by_job.get(job_id)
     if box is not None and box.expires_ms:
@@ -44,7 +44,7 @@ def mailbox_of(state: State, job_id: int) -> Mailbox | None:
 
 
 def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
-    """The mailbox of a live job, which is created if the job has none."""
+    """Return the mailbox of a live job, creating it if necessary."""
     box = mailbox_of(state, job_id)
     if box is None:
         box = Mailbox(job_id, queue, prefix_owner(queue), {}, {}, {})
@@ -55,7 +55,7 @@ def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
 def lack_of_room(
     state: State, box: Mailbox | None, queue: str, size: int, factor: int = 1
 ) -> Rejected | None:
-    """Why the mailbox cannot grow by this size. `factor` multiplies the limits."""
+    """Return why the mailbox cannot grow by this size, or None. `factor` multiplies the limits."""
     if box is not None and box.size + size > factor * limits.MAILBOX_BYTES_MAX:
         return Rejected.MAILBOX_FULL
     tenant, size = (prefix_owner(queue), size + ROW_BYTES) if box is None else (box.tenant, size)
@@ -100,7 +100,7 @@ def take(state: State, job_id: int, topics: Container[str]) -> Message | None:
 
 
 def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> Rejected | int:
-    """0 if the move is recorded. To repeat one of these moves does no harm."""
+    """Apply a mailbox move and return 0, or the rejection. These moves are idempotent."""
     if state.level < ISOLATION:
         return Rejected.UNDECODABLE
     if isinstance(move, Reply):
@@ -154,8 +154,11 @@ def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejecte
 
 
 def begin_again(state: State, job: Job) -> None:
-    """The function has no records any more, so no retry can ask for its received messages. Unread
-    messages and the published state stay, and the mailbox is open again."""
+    """Reset the mailbox of a function that restarts with an empty journal (continue-as-new).
+
+    Received messages are dropped, unless a sender may still ask for the reply. Unread messages and
+    the published state stay, and the mailbox is open again.
+    """
     box = mailbox_of(state, job.id)
     if box is None:
         return

@@ -18,7 +18,7 @@ HEAR_AT_ONCE.add(WATCHER)
 
 @on_end(WATCHER)
 def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
-    """A dead letter keeps its mailbox for a retry."""
+    """Retire the mailbox of a job that has ended. A dead letter keeps its mailbox for a retry."""
     if finished.job.state != lifecycle.FAILED:
         table = state.tables.mailboxes
         table.release_unclaimed(table.by_job[watcher.id], finished.job.attempt)
@@ -26,7 +26,7 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
 
 
 def retire(state: State, job_id: int) -> None:
-    """The job is over, and no dead letter."""
+    """Start the retention period of a mailbox whose job has ended and is not a dead letter."""
     table = state.tables.mailboxes
     box = table.by_job.get(job_id)
     if box is None:
@@ -38,14 +38,14 @@ def retire(state: State, job_id: int) -> None:
 
 
 def expire(state: State, job_id: str, due_ms: int, effects: Effects) -> None:
-    """Timer: the job of this mailbox may have ended long enough ago."""
+    """Timer: delete the mailbox if its retention period has passed."""
     box = state.tables.mailboxes.by_job.get(int(job_id))
     if box is not None and 0 < box.expires_ms <= due_ms:
         _forget(state, box)
 
 
 def _forget(state: State, box: Mailbox) -> None:
-    """An ended mailbox goes, unless an undo has brought its job back."""
+    """Delete a retired mailbox, unless an undo has restored its job."""
     tables = state.tables
     if box.job_id in tables.jobs or box.job_id in tables.dead:
         tables.mailboxes.set_expiry(box, 0)

@@ -46,7 +46,8 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     table, tables = state.tables.mailboxes, state.tables
     for box in [box for box in table.by_job.values() if box.tenant == tenant]:
-        if box.job_id not in tables.jobs:  # else the job was moved out of the tenant's queues
+        # A job that still exists was moved out of the tenant's queues.
+        if box.job_id not in tables.jobs:
             table.drop(box)
         yield
 

@@ -1,4 +1,4 @@
-"""Accepts or refuses messages, and submits the job of a message that finds none."""
+"""Applies `SendMessage`: stores a message, and first submits its recipient job if necessary."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cluster.machine.state import NO_JOBS, State
 
 @reduces(SendMessage)
 def send_message(state: State, command: SendMessage, effects: Effects) -> Result:
-    """A refusal changes nothing: it creates no job either."""
+    """Store and deliver a message. A rejected command changes nothing and creates no job."""
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
     if command.request_key and (answered := find_request(state, request)) is not None:
         return answered
@@ -58,9 +58,11 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
 
 
 def recipient(state: State, group: JobGroup) -> int:
-    """The job that has the unique key of this one, or 0 if this one is to be created. With
-    ON_CONFLICT_REPLACE, a job that has completed or was cancelled gives its key up. A dead letter
-    does not, because it may have unread messages for its retry."""
+    """Return the job that holds the group's unique key, or 0 if a new job is to be created.
+
+    With ON_CONFLICT_REPLACE, a job that has completed or was cancelled gives its key up. A dead
+    letter does not, because it may have unread messages for its retry.
+    """
     tables = state.tables
     held = tables.uniques.get(group.unique_keys[0]) if group.unique_keys else None
     if held is None:
@@ -70,7 +72,7 @@ def recipient(state: State, group: JobGroup) -> int:
 
 
 def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
-    """Why an existing job takes no message of this size."""
+    """Return why an existing job cannot take a message of this size, or None."""
     job = state.tables.jobs.get(job_id)
     if job is None:
         return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
@@ -85,7 +87,7 @@ def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | Non
 
 
 def _create(state: State, command: SendMessage, effects: Effects) -> int | Rejected:
-    """The id of the new job. No live job has its unique key."""
+    """Submit the recipient job and return its id. No live job may hold its unique key."""
     (group,) = command.groups
     if len(group.payloads) != 1 or group.depends_on or group.on_conflict > ON_CONFLICT_REPLACE:
         return Rejected.UNDECODABLE  # The API proposes no such command.

@@ -1,4 +1,4 @@
-"""The table of mailboxes. Payloads are JSON text, or envelopes of it."""
+"""The table of mailboxes. Payloads are JSON text, possibly in encrypted envelopes."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from cluster.machine.jobs.links.watchers import Watched, Watcher
 if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
-MAILBOX = "\x1e"  # before a topic among the events of a wait; no name of an event has it
+MAILBOX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
 WATCHER = "mailboxes"
-PREFIX = "m:"  # of mailboxes among the keys that expire
-ROW_BYTES = 300  # of a mailbox, a message or a published value, beside its texts
+PREFIX = "m:"  # marks mailboxes among the expiry timer keys
+ROW_BYTES = 300  # overhead of a mailbox, message or published value
 
-BYTES_MAX = 256 << 20  # of the mailboxes of all live jobs and dead letters
-BYTES_SHARE = 4 << 20  # that a tenant can use however much the others hold
+BYTES_MAX = 256 << 20  # the mailboxes of all live jobs and dead letters together
+BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use
 MAILBOX_BYTES_MAX = 32 << 20
 # Replies and state may use this multiple of each limit, so that senders who have filled a mailbox
 # cannot keep its function from working through it.
 HEADROOM = 2
-UNREAD_MAX = 10_000  # of one mailbox
-STATE_NAMES_MAX = 100  # of one mailbox
-ENDED_BYTES_MAX = 64 << 20  # of the mailboxes of jobs that are over
+UNREAD_MAX = 10_000  # per mailbox
+STATE_NAMES_MAX = 100  # per mailbox
+ENDED_BYTES_MAX = 64 << 20  # the mailboxes of all finished jobs together
 ENDED_KEPT_MS = 3 * 86_400_000
-# When a function begins again, it keeps the received messages whose senders may still ask for them.
+# How long a restarted function keeps received messages whose senders may still ask for the reply.
 REPLIED_KEPT_MS, UNANSWERED_KEPT_MS = 600_000, 86_400_000
 
 
 class Message(Struct, array_like=True, frozen=True, gc=False):
-    """`id` is one that no job has, and grows with each message. If the message `is_rejected`, its
-    `reply` is the reason."""
+    """A message to a durable function. Its `id` comes from the sequence of job ids. If
+    `is_rejected` is true, `reply` holds the reason."""
 
     id: int
     topic: str
@@ -56,7 +56,7 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Published(Struct, array_like=True, frozen=True, gc=False):
-    """A part of the state that a function shows."""
+    """A named value that a function has published for others to read."""
 
     name: str
     payload: bytes
@@ -68,15 +68,18 @@ class Published(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Mailbox(Struct, array_like=True, gc=False):
-    """`queue` is the one that the job had when it got the mailbox, and `tenant` the owner of that
-    queue. `is_closed`: the function takes no more messages. `expires_ms` is 0 until the job is
-    over and no dead letter. An undo can bring such a job back; see `delivery.mailbox_of`.
+    """The messages and the published state of one job.
+
+    `queue` is the job's queue when the mailbox was created, and `tenant` owns that queue. If
+    `is_closed` is true, the function takes no more messages. `expires_ms` is 0 while the job is
+    live or a dead letter. An undo can restore a finished job; see `delivery.mailbox_of`.
 
     `unclaimed` are the messages that reached only cancelled receives of `unclaimed_attempt`. They
-    become unread when that attempt ends the job or begins again. Any earlier, a replay could find
-    them both in its records and in the mailbox.
+    become unread when that attempt ends the job or restarts the function. Any earlier, a replay
+    could find them both in its records and in the mailbox.
 
-    Invariant: `unread` is ordered by id."""
+    Invariant: `unread` is ordered by id.
+    """
 
     job_id: int
     queue: str
@@ -95,7 +98,8 @@ class Mailbox(Struct, array_like=True, gc=False):
 
 
 class Mailboxes:
-    """A job has a row from its first message, or from the first use by its function."""
+    """The table of mailboxes. A job gets a row with its first message, or when its function first
+    uses the mailbox."""
 
     section = "mailboxes"
     record = list[Mailbox]
@@ -103,7 +107,7 @@ class Mailboxes:
     def __init__(self, watched: Watched) -> None:
         self.by_job: dict[int, Mailbox] = {}
         self.live_bytes, self.ended_bytes = Usage(), Usage()
-        # By tenant, the ended mailboxes in the order in which they give way.
+        # The retired mailboxes of each tenant, in eviction order.
         self._ended: dict[str, SortedList] = {}
         self._watched = watched
 
@@ -143,25 +147,25 @@ class Mailboxes:
             self._watched.drop(box.job_id, Watcher(WATCHER, box.job_id))
 
     def set_expiry(self, box: Mailbox, expires_ms: int) -> None:
-        """0 makes it the mailbox of a live job again."""
+        """Set when a mailbox is deleted. 0 makes it the mailbox of a live job again."""
         self.drop(box)
         box.expires_ms = expires_ms
         self.put(box)
 
     def grow(self, box: Mailbox, size: int) -> None:
-        """Invariant: only the mailboxes of live jobs change their contents."""
+        """Account for a change in size. Invariant: only the mailboxes of live jobs change."""
         box.size += size
         self.live_bytes.add(box.tenant, size)
 
     def first_to_forget(self) -> Mailbox:
-        """The oldest ended mailbox of the tenant that has the most. Mailboxes with unread messages
-        come last."""
+        """Return the mailbox to evict: the oldest retired one of the tenant that uses the most
+        bytes. Mailboxes with unread messages come last."""
         *_, job_id = self._ended[self.ended_bytes.largest()][0]
         return self.by_job[job_id]
 
     def bring_back(self, job_id: int, records: Sequence[Record]) -> None:
-        """An undo has brought the job back with these records. If it has undone a retry from a
-        step, the messages that the retry made unread are received again."""
+        """Reactivate the mailbox of a job that an undo has restored with these records. If a retry
+        from a step was undone, the messages that the retry made unread count as received again."""
         if (box := self.by_job.get(job_id)) is None:
             return
         self.set_expiry(box, 0)
@@ -171,22 +175,23 @@ class Mailboxes:
                 box.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
 
     def rewind(self, job_id: int, records: Sequence[Record], kept: Sequence[bool]) -> None:
-        """The function runs again with only the `kept` records."""
+        """Prepare a retry with only the `kept` records: the other records' messages become
+        unread."""
         if (box := self.by_job.get(job_id)) is None:
             return
         gone = [each for each, is_kept in zip(records, kept, strict=True) if not is_kept]
         self.give_back(job_id, [each.heard for each in gone if each.event.startswith(MAILBOX)])
         if any(each.kind == COMPLETED for each in gone):
-            box.is_closed = False  # The step that closed it may be among them.
+            box.is_closed = False  # The step that closed the mailbox may have been dropped.
 
     def release_unclaimed(self, box: Mailbox, attempt: int) -> None:
-        """This attempt has dropped the function's records, by ending or by beginning again."""
+        """Make unclaimed messages unread once this attempt has ended or restarted the function."""
         unclaimed, box.unclaimed = box.unclaimed, ()
         if attempt == box.unclaimed_attempt:
             self.give_back(box.job_id, unclaimed)
 
     def give_back(self, job_id: int, message_ids: Sequence[int]) -> None:
-        """The function has forgotten that it received these messages, so they are unread again."""
+        """Mark these received messages as unread again."""
         box = self.by_job.get(job_id)
         if box is None or not message_ids:
             return
@@ -213,12 +218,12 @@ class Mailboxes:
         for job_id, box in self.by_job.items():
             parts = [box.unread, box.received, box.published]
             size = ROW_BYTES + sum([each.size for part in parts for each in part.values()])  # type: ignore[attr-defined]
-            assert box.size == size, f"mailbox {job_id} has another size"
+            assert box.size == size, f"mailbox {job_id} has a wrong size"
             assert [*box.unread] == sorted(box.unread), f"mailbox {job_id} is out of order"
-            assert box.unread.keys().isdisjoint(box.received), "a message is there twice"
+            assert box.unread.keys().isdisjoint(box.received), "a message is both read and unread"
             (ended if box.expires_ms else live).add(box.tenant, size)
-        assert live.by_owner == self.live_bytes.by_owner, "bytes of live mailboxes"
-        assert ended.by_owner == self.ended_bytes.by_owner, "bytes of ended mailboxes"
+        assert live.by_owner == self.live_bytes.by_owner, "the bytes of live mailboxes are wrong"
+        assert ended.by_owner == self.ended_bytes.by_owner, "the bytes of ended mailboxes are wrong"
 
 
 def _rank(box: Mailbox) -> tuple[bool, int, int]:
