@@ -1,4 +1,4 @@
-"""Backfills: occurrences of the past that somebody wants to run (again)."""
+"""Starts and stops backfills, which run past occurrences of a schedule on request."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Backfill, Waiting, nominals
 
 OPEN_MAX = 5
-KEPT_MAX = 10  # finished ones make room first
+KEPT_MAX = 10  # per schedule; finished backfills are evicted first
 
 
 @reduces(StartBackfill)
@@ -50,7 +50,7 @@ def _make_room(waiting: Waiting) -> None:
 
 @reduces(StopBackfill)
 def stop_backfill(state: State, command: StopBackfill, effects: Effects) -> Result:
-    """End a backfill. Runs that it launched go on."""
+    """Stop a backfill. Runs that it has already launched continue."""
     row = state.tables.schedules.get(command.schedule_id)
     if row is None:
         return Rejected.UNKNOWN_SCHEDULE

@@ -1,8 +1,8 @@
-"""What is remembered of a schedule: the outcomes of its last runs and its last events.
+"""The recent history of a schedule: the outcomes of its last runs, and its last events.
 
-Bounded and small, as there may be hundreds of thousands of schedules. Runs are not events here:
-every launched job tells its schedule and nominal time itself. Like events in a row become one with
-a count, so a schedule that skips every minute keeps one event for a whole day of it.
+The history is small, because there may be hundreds of thousands of schedules. Launches are not
+stored as events, since every job carries its schedule and nominal time. Consecutive events of the
+same kind are merged, so a schedule that skips every minute keeps one event for the whole day.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from cluster.plan import Missed
 
 EVENTS_MAX = 20
 OUTCOMES_MAX = 20
-REASONS_MAX = 50  # in the totals; the leader's reasons are a dozen
+REASONS_MAX = 50  # distinct reasons in the totals; the leader uses about a dozen
 
 LAUNCHES = frozenset(("launched", "late", "triggered", "backfilled"))
 OMISSIONS = frozenset(("skipped", "missed", "merged"))
 FOLDED = OMISSIONS | {"buffered"}
 MERGED = "merged"
 
-_FIELDS = 3  # of an outcome: job id and state, nominal time, end
+_FIELDS = 3  # integers per outcome: job id with state, nominal time, end time
 _STATE_BITS = 3
 
 
@@ -44,7 +44,7 @@ def record(
     reason: str = "",
     job_id: int = 0,
 ) -> None:
-    """Tell whoever listens and, but for launches, remember."""
+    """Emit a schedule event as an effect, and store it unless it is a launch."""
     event = ScheduleEvent(
         state.now_ms, kind, nominal_ms, last_ms or nominal_ms, count, reason, job_id
     )
@@ -64,12 +64,13 @@ def _count_missed(state: State, reason: str, count: int) -> None:
 
 
 def _remember(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) -> None:
-    """The newest catch-up stays for as long as anything: it tells what ran out of its time."""
+    """Store or merge an event. With `keeps_catchup`, the latest catch-up event is never evicted,
+    because it shows which runs were late."""
     if row.events is None:
         row.events = []
     events = row.events
     last = events[-1] if events else None
-    if last is not None and _is_alike(last, event):
+    if last is not None and _can_merge(last, event):
         events[-1] = ScheduleEvent(
             last.at_ms, last.kind, last.nominal_ms, event.last_ms, last.count + event.count,
             last.reason, last.job_id,
@@ -81,7 +82,7 @@ def _remember(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) -> No
         del events[keeps_catchup and catchups == [0]]
 
 
-def _is_alike(last: ScheduleEvent, event: ScheduleEvent) -> bool:
+def _can_merge(last: ScheduleEvent, event: ScheduleEvent) -> bool:
     return (
         event.kind in FOLDED
         and (last.kind, last.reason) == (event.kind, event.reason)
@@ -102,8 +103,8 @@ def record_missed(
 
 
 def note_outcome(row: ScheduleRow, job: Job, ended_ms: int, *, keeps_success: bool) -> None:
-    """A run ended; one that ended before, and was brought back, has its new end only. The last
-    success stays for as long as anything: people ask how long ago it was."""
+    """Record the end of a run, replacing an earlier end if the job was retried. With
+    `keeps_success`, the last success is never evicted, because users ask how long ago it was."""
     if row.recent is None:
         row.recent = nominals()
     recent, extra = row.recent, job.extra
@@ -121,14 +122,14 @@ def note_outcome(row: ScheduleRow, job: Job, ended_ms: int, *, keeps_success: bo
 
 
 def shift_outcomes(recent: array[int], shift: Shift) -> None:
-    """Time was set back."""
+    """Adjust the end times after the cluster's time was set back."""
     for at in range(_FIELDS - 1, len(recent), _FIELDS):
         recent[at] = shift.past(recent[at])
 
 
 def outcomes(row: ScheduleRow) -> Iterator[tuple[int, int, int, int]]:
-    """`(job id, state, nominal_ms, ended_ms)` of the last runs that ended, oldest first."""
-    recent = tuple(row.recent or ())  # a thread may read what the loop goes on writing
+    """Yield `(job id, state, nominal_ms, ended_ms)` for the last finished runs, oldest first."""
+    recent = tuple(row.recent or ())  # Copy, because another thread may be the reader.
     for at in range(0, len(recent), _FIELDS):
         code = recent[at]
         state = lifecycle.COMPLETED + (code & ((1 << _STATE_BITS) - 1))

@@ -1,4 +1,4 @@
-"""What can be done to schedules; see `commands` for the rules of all commands."""
+"""The commands for schedules. `cluster.machine.commands` has the rules for all commands."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ BACKFILL_NOMINALS_MAX = 10_000
 
 
 class PutSchedule(Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Create a schedule, or with `replace` set its definition. Empty id: the machine names it.
+    """Create a schedule, or overwrite its definition if `replace` is set.
 
-    Without a `plan`, as the first release wrote it, the plan is that cron line or interval."""
+    An empty `schedule_id` lets the state machine choose one. Commands of the first release have no
+    `plan`, which is then derived from `cron` or `every_ms`.
+    """
 
     schedule_id: str
     spec: JobSpec
@@ -28,16 +30,16 @@ class PutSchedule(Struct, array_like=True, frozen=True, gc=False, tag=9):
     total_timeout_ms: Ms = 0
     plan: Plan | None = None
     overlap: Overlap = "allow_all"
-    max_executions: Count = 0  # 0: no bound
-    next_nominal_ms: Ms = 0  # 0: the fire time
+    max_executions: Count = 0  # 0: no limit
+    next_nominal_ms: Ms = 0  # 0: equal to the fire time
     paused: bool = False
-    note: str = ""  # of the pause
-    expected_version: Count = 0  # 0: whatever it is
+    note: str = ""  # the reason for the pause
+    expected_version: Count = 0  # 0: any
     reason: str = ""
 
 
 class PutLinkedSchedule(PutSchedule, array_like=True, frozen=True, gc=False, tag=120):
-    """The same, with the jobs that follow the end of each of its runs, and what a run needs."""
+    """A `PutSchedule` that also sets the callbacks, locks, keys and notes of each run."""
 
     on_success: Callback | None = None
     on_failure: Callback | None = None
@@ -45,9 +47,12 @@ class PutLinkedSchedule(PutSchedule, array_like=True, frozen=True, gc=False, tag
 
 
 class Omissions(Struct, array_like=True, frozen=True, gc=False):
-    """Says which job options of a schedule follow the declaration of its task: all except `given`,
-    which has paths such as `queue` and `on_success/queue`. `tenant` and `queues` are those of the
-    key that stored the schedule. `has_defaults`: some options may come from a declaration."""
+    """Says which job options of a schedule follow the declaration of its task: all except `given`.
+
+    `given` has paths such as `queue` and `on_success/queue`. `tenant` and `queues` are those of the
+    API key that stored the schedule. `has_defaults` is true if some options may come from a
+    declaration.
+    """
 
     given: tuple[str, ...] = ()
     tenant: str = ""
@@ -56,15 +61,15 @@ class Omissions(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PutOpenSchedule(PutLinkedSchedule, array_like=True, frozen=True, gc=False, tag=251):
-    """Stores a schedule whose request left options open. `expected_omissions` is compared like
-    `expected_version`, because `NoteOmissions` does not change the version."""
+    """Stores a schedule whose request omitted some job options. `expected_omissions` is compared
+    like `expected_version`, because `NoteOmissions` does not change the version."""
 
     omissions: Omissions = Omissions()
     expected_omissions: Omissions | None = None
 
 
 class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
-    """Records a request that gives other options than the last one, with the same result."""
+    """Updates which options were given explicitly, when the resulting definition is unchanged."""
 
     schedule_id: str
     expected_version: Count
@@ -78,7 +83,7 @@ class PauseSchedule(Struct, array_like=True, frozen=True, gc=False, tag=10):
 
 
 class ResumeSchedule(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """`missed` are the occurrences of the pause."""
+    """Resume a paused schedule. `missed` lists the occurrences that fell into the pause."""
 
     schedule_id: str
     next_fire_ms: Ms
@@ -88,16 +93,20 @@ class ResumeSchedule(Struct, array_like=True, frozen=True, gc=False, tag=11):
 
 
 class FireSchedule(Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """Launch what is due, once: refused unless `expected_fire_ms` is still the next one and
-    the next occurrence comes after it (`next_fire_ms` 0: never again, `ended` says why).
+    """Launch the due occurrences of a schedule exactly once, and plan the next one.
 
-    `launches` are on time and offered at once (None: the expected one), `late` ones wait in the
-    backlog, `missed` ones are only written down. All are nominal times."""
+    The command is rejected unless `expected_fire_ms` is still the next fire time and the new next
+    occurrence comes after it. `next_fire_ms` 0 ends the schedule, for the reason in `ended`.
+
+    `launches` are on time and go to the overlap policy at once (None: the expected occurrence).
+    `late` occurrences wait in the catch-up backlog. `missed` ones are only recorded. All three hold
+    nominal times.
+    """
 
     schedule_id: str
     expected_fire_ms: Ms
     next_fire_ms: Ms
-    skipped: Count = 0  # the first release: occurrences older than the catch-up window
+    skipped: Count = 0  # first release only: occurrences older than the catch-up window
     next_nominal_ms: Ms = 0
     launches: list[Ms] | None = None
     late: list[Ms] = []
@@ -107,7 +116,7 @@ class FireSchedule(Struct, array_like=True, frozen=True, gc=False, tag=12):
 
 
 class TriggerSchedule(Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Run now, apart from the plan, perhaps with another payload or queue."""
+    """Run a schedule now, outside its plan, optionally with changes such as another payload."""
 
     schedule_id: str
     changes: JobChanges = JobChanges()
@@ -122,8 +131,11 @@ class DeleteSchedule(Struct, array_like=True, frozen=True, gc=False, tag=14):
 
 
 class StartBackfill(Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Run occurrences of the past, under an overlap policy of their own. Without a rate the next
-    one starts as there is room for it; with `per_minute` one is offered at each tick."""
+    """Run past occurrences under a separate overlap policy.
+
+    Without `per_minute`, the next occurrence starts as soon as the policy has room. With it,
+    occurrences go to the policy at that rate.
+    """
 
     schedule_id: str
     nominals: list[Ms]
@@ -133,7 +145,10 @@ class StartBackfill(Struct, array_like=True, frozen=True, gc=False, tag=19):
 
     def __post_init__(self) -> None:
         if not 0 < len(self.nominals) <= BACKFILL_NOMINALS_MAX:
-            raise ValueError(f"{len(self.nominals)} nominal times are none or too many")
+            raise ValueError(
+                f"a backfill needs 1 to {BACKFILL_NOMINALS_MAX} nominal times, but has "
+                f"{len(self.nominals)}"
+            )
         if not is_increasing(self.nominals):
             raise ValueError("nominal times must increase")
 
@@ -144,8 +159,7 @@ class StopBackfill(Struct, array_like=True, frozen=True, gc=False, tag=20):
 
 
 class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):
-    """Plan a schedule anew: its definition names other instants since its calendar or the rules of
-    its zone changed."""
+    """Set a schedule's next occurrence again, after its calendar or time zone rules changed."""
 
     schedule_id: str
     version: Count
@@ -157,6 +171,6 @@ class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):
 
 
 class SetReleases(Struct, array_like=True, frozen=True, gc=False, tag=24):
-    """Note the releases of libraries that all plans were computed with."""
+    """Record the versions of the libraries with which all fire times were computed."""
 
     releases: str

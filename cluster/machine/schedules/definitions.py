@@ -1,6 +1,6 @@
-"""Recurring jobs: their definition and whether they are planned at all.
+"""Applies the commands that store, pause, resume, trigger and delete schedules.
 
-The leader computes when they fire; the launching itself is in `occurrences`.
+The leader computes the fire times. `occurrences.py` applies the launches.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.undo.schedules import keep_schedule
 
-MANUAL_MAX = 100  # runs asked for by hand that wait
+MANUAL_MAX = 100  # waiting manual runs per schedule
 
-# What a new definition leaves alone: what happened so far, what waits, and a pause.
+# The fields that survive a new definition: history, waiting runs and the pause.
 KEPT = (
     "created_ms", "run_count", "skipped_count", "executions", "last_fire_ms", "last_job_id",
     "last_nominal_ms", "paused", "note", "next_backfill_id", "waiting", "recent", "events",
@@ -53,19 +53,19 @@ KEPT = (
 def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result:
     schedules, schedule_id = state.tables.schedules, command.schedule_id
     old: ScheduleRow | None = schedules.get(schedule_id) if schedule_id else None
-    refusal = _why_not(state, command, old)
+    refusal = _put_refusal(state, command, old)
     if refusal is not None:
         return refusal
     if not schedule_id:
         while (schedule_id := f"s{state.next_schedule_id}") in schedules:
-            state.next_schedule_id += 1  # somebody chose this name by hand
+            state.next_schedule_id += 1  # A user has chosen this name.
         state.next_schedule_id += 1
     row = _row(state, command, schedule_id)
     row.accounted_ms = _accounted_ms(state, command, old, row)
     is_astray = schedule_id in state.astray
     if old is not None:
         _drop_due(state, row, old, effects)
-        _succeed(state, row, old)
+        _inherit(state, row, old)
     schedules[schedule_id] = row
     links.store(state, command, schedule_id)
     omissions = command.omissions if isinstance(command, PutOpenSchedule) else None
@@ -78,13 +78,13 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         record(state, row, effects, "paused", reason=command.note)
     _start(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
     if is_astray and not row.paused and row.ended != MAX_EXECUTIONS:
-        state.astray[schedule_id] = None  # what comes next was taken over from the wrong time
+        state.astray[schedule_id] = None  # The next occurrence was computed with a wrong clock.
     if state.level < REPAIRS:
         return Scheduled(schedule_id)
     return Versioned(schedule_id, row.version)
 
 
-def _why_not(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
+def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
     if command.expected_version and (old is None or old.version != command.expected_version):
         return Rejected.STALE_VERSION
     expected = command.expected_omissions if isinstance(command, PutOpenSchedule) else None
@@ -105,8 +105,8 @@ def _why_not(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rej
 
 
 def _was_replanned(old: ScheduleRow, command: PutSchedule) -> bool:
-    """An equal plan keeps what comes next, which is no longer what the leader saw: the old moment
-    would leave out what lies before it."""
+    """Whether the plan is unchanged but its next occurrence has moved since the leader read it.
+    Storing the outdated time would skip the occurrences before it."""
     is_planned = bool(old.next_nominal_ms) and not old.paused
     return (
         is_planned and old.plan == command.plan and command.next_nominal_ms != old.next_nominal_ms
@@ -114,8 +114,11 @@ def _was_replanned(old: ScheduleRow, command: PutSchedule) -> bool:
 
 
 def _floor_ms(state: State, row: ScheduleRow, nominal_ms: int) -> int:
-    """Nothing up to here may be planned again. The first release, which knew no nominal times,
-    might plan what was launched before; only what waits by now must not be doubled."""
+    """Return the time up to which no occurrence may be planned again.
+
+    The first release had no nominal times and could plan an occurrence that was already launched.
+    For its commands, only the occurrences that are waiting must not be duplicated.
+    """
     if nominal_ms or state.level >= SHARING:
         return row.accounted_ms
     waiting = row.waiting
@@ -145,8 +148,12 @@ def _row(state: State, command: PutSchedule, schedule_id: str) -> ScheduleRow:
 def _accounted_ms(
     state: State, command: PutSchedule, old: ScheduleRow | None, row: ScheduleRow
 ) -> int:
-    """An equal plan goes on where it was, so that what it omits meanwhile is written down. Another
-    one begins now, or where its first occurrence does, if the leader's entry came late."""
+    """Return `accounted_ms` for a new definition.
+
+    An unchanged plan continues where it was, so that occurrences it misses are recorded. A
+    different plan starts now, or just before its first occurrence if the leader's entry came
+    late.
+    """
     nominal_ms = command.next_nominal_ms or command.next_fire_ms
     if (
         old is not None
@@ -159,12 +166,12 @@ def _accounted_ms(
 
 
 def _drop_due(state: State, row: ScheduleRow, old: ScheduleRow, effects: Effects) -> None:
-    """The old plan's occurrence that was due and not launched yet is not the new plan's."""
+    """Record a due occurrence of the old plan as skipped, if the new plan does not cover it."""
     if old.id in state.due_schedules and row.accounted_ms >= old.next_nominal_ms:
         record(state, old, effects, "skipped", nominal_ms=old.next_nominal_ms, reason="changed")
 
 
-def _succeed(state: State, row: ScheduleRow, old: ScheduleRow) -> None:
+def _inherit(state: State, row: ScheduleRow, old: ScheduleRow) -> None:
     unplan(state, old)
     _leave_calendars(state, old)
     for name in KEPT:
@@ -198,7 +205,7 @@ def _expected_row(
     state: State,
     command: PauseSchedule | ResumeSchedule | TriggerSchedule | DeleteSchedule | NoteOmissions,
 ) -> ScheduleRow | Rejected:
-    """The schedule, if it still is as whoever sent this has seen it."""
+    """Return the schedule, or a rejection if it is missing or not at the expected version."""
     row: ScheduleRow | None = state.tables.schedules.get(command.schedule_id)
     if row is None:
         return Rejected.UNKNOWN_SCHEDULE
@@ -247,12 +254,12 @@ def resume_schedule(state: State, command: ResumeSchedule, effects: Effects) -> 
 
 
 def _resume_floor_ms(state: State, row: ScheduleRow, command: ResumeSchedule) -> int:
-    """Up to when occurrences are accounted for once the schedule goes on."""
-    told = [each.last_ms for each in command.missed]
+    """Return the time up to which occurrences are accounted for once the schedule resumes."""
+    missed_until = [each.last_ms for each in command.missed]
     if command.next_nominal_ms or not command.next_fire_ms:
-        return max([row.accounted_ms, *told])
+        return max([row.accounted_ms, *missed_until])
     passed_ms = min(state.now_ms, command.next_fire_ms - 1)
-    return max([_floor_ms(state, row, 0), passed_ms, *told])
+    return max([_floor_ms(state, row, 0), passed_ms, *missed_until])
 
 
 @reduces(TriggerSchedule)
@@ -267,7 +274,7 @@ def trigger_schedule(state: State, command: TriggerSchedule, effects: Effects) -
 
 @reduces(DeleteSchedule)
 def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> Result:
-    """Delete a schedule. Runs that it launched go on; runs that wait are dropped."""
+    """Delete a schedule. Launched runs continue, and waiting runs are dropped."""
     row = _expected_row(state, command)
     if isinstance(row, Rejected):
         return row

@@ -1,4 +1,4 @@
-"""Schedules as snapshots hold them. Fields are appended with defaults, never reordered."""
+"""The snapshot format of schedules. Append new fields with defaults, and never reorder them."""
 
 from __future__ import annotations
 

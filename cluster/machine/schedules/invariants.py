@@ -1,4 +1,4 @@
-"""What must hold of schedules after every batch; see `invariants`."""
+"""Checks the invariants of schedules after a batch; see `cluster.machine.invariants`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from cluster.machine.tables import Backfill, ScheduleRow, Waiting
 
 
 def check_schedules(state: State) -> None:
-    assert not state.runs_ended and not state.schedules_freed, "ended runs were not booked"
+    assert not state.runs_ended and not state.schedules_freed, "ended runs were not recorded"
     _check_runs(state)
     _check_calendars(state)
-    assert state.astray.keys() <= set(state.tables.schedules), "a schedule that is gone is astray"
+    assert state.astray.keys() <= set(state.tables.schedules), (
+        "a deleted schedule awaits replanning"
+    )
     linked = {row.schedule_id for row in state.tables.schedule_links.rows()}
-    assert linked <= set(state.tables.schedules), "a schedule that is gone has links"
+    assert linked <= set(state.tables.schedules), "a deleted schedule has links"
     for schedule_id, row in state.tables.schedules.items():
         assert row.id == schedule_id, f"schedule {schedule_id}: wrong id"
         _check_plan(state, row)
@@ -40,7 +42,7 @@ def _check_runs(state: State) -> None:
             alive.setdefault(stopping.schedule_id, []).append(job_id)
     alive = {schedule_id: sorted(ids) for schedule_id, ids in alive.items()}
     runs = {schedule_id: sorted(ids) for schedule_id, ids in state.tables.runs.items()}
-    assert runs == alive, "live runs are not what the jobs say"
+    assert runs == alive, "the index of live runs does not match the jobs"
 
 
 def _check_calendars(state: State) -> None:
@@ -57,44 +59,56 @@ def _check_calendars(state: State) -> None:
 def _check_plan(state: State, row: ScheduleRow) -> None:
     name = f"schedule {row.id}"
     is_planned = row.next_fire_ms > 0
-    assert is_planned != (row.paused or bool(row.ended)), f"{name}: planned and not, or neither"
+    assert is_planned != (row.paused or bool(row.ended)), (
+        f"{name}: must be either planned, or paused or ended"
+    )
     is_due = row.id in state.due_schedules
-    assert is_due == (is_planned and row.timer is None), f"{name}: due and nobody knows"
-    is_of_old = state.level < SHARING  # then a new definition may go back to before the last run
+    assert is_due == (is_planned and row.timer is None), f"{name}: wrong entry in the due set"
+    is_of_old = state.level < SHARING  # Older levels let a definition precede the last run.
     assert row.last_nominal_ms <= row.accounted_ms or not row.last_nominal_ms or is_of_old, (
-        f"{name}: unaccounted"
+        f"{name}: the last run is after accounted_ms"
     )
     if is_planned:
         assert row.next_nominal_ms > row.accounted_ms, f"{name}: would be launched again"
     assert (row.ended == MAX_EXECUTIONS) == is_used_up(row), f"{name}: ended {row.ended!r}"
     assert row.version > 0, f"{name}: no version"
-    assert row.id not in state.astray or not row.paused, f"{name}: paused and to be planned"
+    assert row.id not in state.astray or not row.paused, f"{name}: paused but awaits replanning"
     ahead = row.ran_ahead
-    assert ahead is None or list(ahead) == sorted(ahead), f"{name}: ran ahead out of order"
+    assert ahead is None or list(ahead) == sorted(ahead), f"{name}: ran_ahead is not sorted"
 
 
 def _check_chronicle(row: ScheduleRow) -> None:
     ends = list(outcomes(row))
     assert len(ends) <= OUTCOMES_MAX, f"schedule {row.id}: remembers {len(ends)} outcomes"
-    assert len({job_id for job_id, *_ in ends}) == len(ends), f"schedule {row.id}: an end twice"
+    assert len({job_id for job_id, *_ in ends}) == len(ends), (
+        f"schedule {row.id}: a run has two outcomes"
+    )
     assert len(row.events or ()) <= EVENTS_MAX, f"schedule {row.id}: too many events"
 
 
 def _check_waiting(state: State, row: ScheduleRow, waiting: Waiting) -> None:
     name = f"schedule {row.id}"
-    assert len(waiting.late) <= LATE_MAX, f"{name}: too many late ones"
-    assert len(waiting.buffer) <= BUFFERED_MAX, f"{name}: too many buffered ones"
-    assert len(waiting.manual) <= MANUAL_MAX, f"{name}: too many manual ones"
+    assert len(waiting.late) <= LATE_MAX, f"{name}: too many late occurrences"
+    assert len(waiting.buffer) <= BUFFERED_MAX, f"{name}: too many buffered occurrences"
+    assert len(waiting.manual) <= MANUAL_MAX, f"{name}: too many manual runs"
     for line in (waiting.late, waiting.buffer):
-        assert is_increasing(line), f"{name}: waiting out of order"
-        assert not line or line[-1] <= row.accounted_ms, f"{name}: waits and is not accounted for"
+        assert is_increasing(line), f"{name}: waiting occurrences are not sorted"
+        assert not line or line[-1] <= row.accounted_ms, (
+            f"{name}: a waiting occurrence is after accounted_ms"
+        )
     if waiting.late or waiting.buffer:
-        assert row.ended != MAX_EXECUTIONS, f"{name}: waits in vain"
-        assert row.paused or not has_room(state, row, row.overlap), f"{name}: waits for nothing"
-    assert not waiting.manual or row.id in state.tables.runs, f"{name}: manual run waits"
+        assert row.ended != MAX_EXECUTIONS, f"{name}: occurrences wait after max_executions"
+        assert row.paused or not has_room(state, row, row.overlap), (
+            f"{name}: an occurrence waits although it could start"
+        )
+    assert not waiting.manual or row.id in state.tables.runs, (
+        f"{name}: a manual run waits although nothing runs"
+    )
     assert len(waiting.backfills) <= KEPT_MAX, f"{name}: too many backfills"
     backfills = waiting.backfills.values()
-    assert sum(not each.finished_ms for each in backfills) <= OPEN_MAX, f"{name}: many backfills"
+    assert sum(not each.finished_ms for each in backfills) <= OPEN_MAX, (
+        f"{name}: too many open backfills"
+    )
     for backfill in backfills:
         _check_backfill(state, row, backfill)
 
@@ -102,10 +116,16 @@ def _check_waiting(state: State, row: ScheduleRow, waiting: Waiting) -> None:
 def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
     name = f"backfill {backfill.id} of {row.id}"
     left = len(backfill.waiting) + len(backfill.buffer)
-    assert backfill.launched + backfill.skipped + left == backfill.total, f"{name}: lost some"
-    assert (left == 0) == (backfill.finished_ms > 0), f"{name}: finished and not"
+    assert backfill.launched + backfill.skipped + left == backfill.total, (
+        f"{name}: the counts do not add up"
+    )
+    assert (left == 0) == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
     offered: Sequence[int] = backfill.buffer if backfill.per_minute else backfill.waiting
-    assert not offered or not has_room(state, row, backfill.overlap), f"{name}: waits for nothing"
+    assert not offered or not has_room(state, row, backfill.overlap), (
+        f"{name}: an occurrence waits although it could start"
+    )
     ticks = bool(backfill.per_minute and backfill.waiting)
-    assert ticks == (backfill.timer is not None), f"{name}: nobody will offer the next"
-    assert backfill.timer is None or backfill.timer.due_ms == backfill.next_ms, f"{name}: its tick"
+    assert ticks == (backfill.timer is not None), f"{name}: missing or needless timer"
+    assert backfill.timer is None or backfill.timer.due_ms == backfill.next_ms, (
+        f"{name}: the timer does not match next_ms"
+    )

@@ -1,4 +1,4 @@
-"""One occurrence becomes a job that knows its schedule and its nominal time."""
+"""Creates the job for an occurrence of a schedule, and sets the timer for the next occurrence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cluster.plan import Plan, Trigger
 MAX_EXECUTIONS = "max_executions"
 EXHAUSTED = "exhausted"
 UNCHANGED = JobChanges()
-PLANNED = frozenset(("launched", "late"))  # these count towards the bound
+PLANNED = frozenset(("launched", "late"))  # the launches that count towards `max_executions`
 
 
 def launch(
@@ -27,7 +27,7 @@ def launch(
     kind: str,
     changes: JobChanges = UNCHANGED,
 ) -> int:
-    """Create the job; returns its id."""
+    """Create the job for an occurrence and return its id."""
     spec, payload = row.spec, row.payload
     if changes is not UNCHANGED:
         spec = changed_spec(spec, changes)
@@ -62,7 +62,7 @@ def is_used_up(row: ScheduleRow) -> bool:
 
 
 def plan_next(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int) -> None:
-    """Set the timer for the next occurrence; 0 for none."""
+    """Set the timer for the next occurrence. With `fire_ms` 0, there is no next occurrence."""
     unplan(state, row)
     row.next_fire_ms = fire_ms
     row.next_nominal_ms = (nominal_ms or fire_ms) if fire_ms else 0
@@ -80,7 +80,7 @@ def unplan(state: State, row: ScheduleRow) -> None:
 
 
 def end(state: State, row: ScheduleRow, reason: str, effects: Effects) -> None:
-    """Plan nothing any more. Runs that wait go on, unless they may not run either."""
+    """End a schedule. Waiting runs still start, unless `max_executions` has been reached."""
     unplan(state, row)
     row.ended = reason
     record(state, row, effects, "ended", reason=reason)
@@ -89,7 +89,7 @@ def end(state: State, row: ScheduleRow, reason: str, effects: Effects) -> None:
 
 
 def drop_planned(state: State, row: ScheduleRow, reason: str, effects: Effects) -> None:
-    """Planned occurrences that wait are not going to run."""
+    """Drop the waiting occurrences of the plan, and record them as skipped."""
     waiting = row.waiting
     if waiting is None:
         return
@@ -103,8 +103,8 @@ def drop_planned(state: State, row: ScheduleRow, reason: str, effects: Effects) 
 
 
 def plan_of(cron: str, every_ms: int, next_fire_ms: int) -> Plan:
-    """The plan of a schedule that the first release wrote. Its intervals count from fire to
-    fire."""
+    """Build the plan of a schedule that the first release stored. Its intervals are measured from
+    one fire time to the next."""
     if cron or not every_ms:
         return Plan((Trigger(cron=cron),))
     return Plan((Trigger(every_ms=every_ms, anchor_ms=next_fire_ms % every_ms),))

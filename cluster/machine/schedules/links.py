@@ -1,7 +1,7 @@
-"""Which jobs follow the runs of schedules, and what these need: a row for each schedule that says
-any of this.
+"""The callbacks, locks, keys and notes that a schedule gives to each of its runs.
 
-A run that begins gets them as any job does, so what is stored anew concerns later runs alone.
+Only schedules that set any of these have a row. A run gets them when it is created, so a change
+affects only later runs.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ class ScheduleLinkTable(Rows[str, ScheduleLinks]):
 
     def check(self) -> None:
         for row in self._rows.values():
-            assert not row.says_nothing, f"nothing follows {row.schedule_id}"
+            assert not row.says_nothing, f"schedule {row.schedule_id} has an empty row of links"
 
 
 def store(state: State, command: PutSchedule, schedule_id: str) -> None:
-    """Store which jobs follow the runs of the schedule, if any."""
+    """Store the command's callbacks and needs for the schedule, or delete them if it has none."""
     table = state.tables.schedule_links
     if isinstance(command, PutLinkedSchedule):
         links = command.on_success, command.on_failure, command.needs
@@ -63,7 +63,7 @@ def store(state: State, command: PutSchedule, schedule_id: str) -> None:
 
 
 def follow(state: State, schedule_id: str, job_id: int) -> None:
-    """A run was created, and may start right after this command."""
+    """Attach a schedule's callbacks and needs to a new run, before the run can be assigned."""
     row = state.tables.schedule_links.find(schedule_id)
     if row.needs is not None and row.needs.keys is not None:
         state.tables.job_keys.put(job_id, row.needs.keys)

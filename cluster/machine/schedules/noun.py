@@ -1,4 +1,4 @@
-"""What is known of schedules."""
+"""Declares the resource type of schedules: tables, commands, audit entries and error messages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     schedule_id: str = command.schedule_id
     row = state.tables.schedules.get(schedule_id)
     if row is None:
@@ -42,7 +42,7 @@ def _look(state: State, command: Any) -> tuple[str, Any]:
         "task": row.spec.name,
         "queue": row.spec.queue,
         "priority": row.spec.priority,
-        "payload_crc32": zlib.crc32(row.payload),  # what it is may not be for everybody
+        "payload_crc32": zlib.crc32(row.payload),  # Not every reader may see payloads.
         "plan": to_builtins(row.plan),
         "overlap": row.overlap,
         "paused": row.paused,
@@ -78,13 +78,16 @@ NOUN = Noun(
         StopBackfill: "stop backfill",
     },
     reducers=("schedules.backfills", "schedules.definitions", "schedules.occurrences"),
-    look=_look,
+    look=_audit_view,
     of_tenants=("schedule",),
     refusals={
         Rejected.UNKNOWN_SCHEDULE: ("unknown_schedule", "no schedule has this id"),
         Rejected.STALE_FIRE: ("conflict", "this occurrence was launched already"),
         Rejected.PAUSED: ("conflict", "the schedule is paused"),
-        Rejected.ENDED: ("ended", "the schedule launched all the runs it is allowed to"),
+        Rejected.ENDED: (
+            "ended",
+            "the schedule has ended because it reached its maximum number of runs",
+        ),
         Rejected.UNKNOWN_BACKFILL: ("unknown_backfill", "no backfill in progress has this number"),
     },
 )

@@ -1,7 +1,8 @@
-"""Occurrences of the plan: each is launched once, or written down once.
+"""Applies `FireSchedule` and `ReplanSchedule`: each occurrence is launched or recorded exactly
+once.
 
-The leader decides with the clock, the zones and the calendars in hand; the fence here is the fire
-time that it expected, and `accounted_ms`, behind which nothing is launched again.
+The leader decides, using the clock, time zones and calendars. Two values fence its commands: the
+fire time that it expected, and `accounted_ms`, up to which nothing is launched again.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
     row = state.tables.schedules.get(command.schedule_id)
     if row is None:
         return Rejected.UNKNOWN_SCHEDULE
-    refusal = _why_not(state, row, command)
+    refusal = _fire_refusal(state, row, command)
     if refusal is not None:
         return refusal
     launches = command.launches if command.launches is not None else [row.next_nominal_ms]
     newest_ms = _newest_ms(state, row, command, launches)
-    if newest_ms is None or not _is_behind_next(command, newest_ms):
-        return Rejected.STALE_FIRE  # would launch an occurrence once more
+    if newest_ms is None or not _next_is_later(command, newest_ms):
+        return Rejected.STALE_FIRE  # It would launch an occurrence twice.
     unplan(state, row)
     row.accounted_ms = newest_ms
     row.skipped_count += command.skipped
@@ -55,14 +56,14 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
 
 
 def _not_run_yet(state: State, row: ScheduleRow, line: list[int], effects: Effects) -> list[int]:
-    """Time was wrong for a while, and some of these ran then."""
+    """Filter out, and record as skipped, the occurrences that ran while the clock was ahead."""
     left, ran = without_those_that_ran(row, line)
     for nominal_ms in ran:
         record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=RAN_AHEAD)
     return left
 
 
-def _why_not(state: State, row: ScheduleRow, command: FireSchedule) -> Rejected | None:
+def _fire_refusal(state: State, row: ScheduleRow, command: FireSchedule) -> Rejected | None:
     if row.paused:
         return Rejected.PAUSED
     if command.version and command.version != row.version:
@@ -76,10 +77,10 @@ def _why_not(state: State, row: ScheduleRow, command: FireSchedule) -> Rejected 
 def _newest_ms(
     state: State, row: ScheduleRow, command: FireSchedule, launches: list[int]
 ) -> int | None:
-    """Up to where everything is accounted for then. None: not all of it lies behind what was
-    accounted for before, in order, and not in the future."""
+    """Return the new `accounted_ms`, or None unless the occurrences are in order, after the old
+    `accounted_ms` and not in the future."""
     if len(launches) == 1 and not (command.late or command.missed):
-        newest_ms = launches[0]  # nearly always so; thousands of schedules may be due at once
+        newest_ms = launches[0]  # Fast path: thousands of schedules may be due at once.
         return newest_ms if row.accounted_ms < newest_ms <= state.now_ms else None
     nominals = [row.accounted_ms, *command.late, *launches]
     if not is_increasing(nominals) or nominals[-1] > state.now_ms:
@@ -87,10 +88,11 @@ def _newest_ms(
     return max([nominals[-1], *(each.last_ms for each in command.missed)])
 
 
-def _is_behind_next(command: FireSchedule, newest_ms: int) -> bool:
-    """Whether the next occurrence lies ahead of all that.
+def _next_is_later(command: FireSchedule, newest_ms: int) -> bool:
+    """Whether the command's next occurrence comes after everything that is accounted for.
 
-    Two occurrences may share a fire time: jitter never moves one before the other."""
+    Two occurrences may share a fire time, because jitter never reorders them.
+    """
     if not command.next_fire_ms:
         return True
     if command.next_nominal_ms:
@@ -102,10 +104,11 @@ def _is_behind_next(command: FireSchedule, newest_ms: int) -> bool:
 def _start(
     state: State, row: ScheduleRow, launches: list[int], late: list[int], effects: Effects
 ) -> int:
-    """The first job that starts, 0 if none does.
+    """Pass occurrences to the overlap policy. Return the first on-time job that starts, or 0.
 
-    In nominal order where occurrences wait for each other. Where they would be dropped or stopped
-    for what was late, those on time go first."""
+    Policies that queue keep nominal order. Under policies that skip or cancel, on-time occurrences
+    go first, so that late ones do not displace them.
+    """
     if late and row.overlap not in IMPATIENT:
         add_late(state, row, late, effects)
         release(state, row, effects)

@@ -18,8 +18,9 @@ class ScheduleOmissions(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ScheduleOmissionTable(Rows[str, ScheduleOmissions]):
-    """A schedule that was stored below feature level 12 has no row. `writes` is local to this
-    replica, and only tells the leader that something has changed."""
+    """The table of omitted options, by schedule. A schedule that was stored below feature level 12
+    has no row. `writes` is local to this replica, and only tells the leader that something has
+    changed."""
 
     section = "schedule_omissions"
     row = ScheduleOmissions

@@ -1,11 +1,12 @@
-"""Whether an occurrence may start while others of its schedule run: the six policies.
+"""The six overlap policies, which decide whether an occurrence starts while earlier runs are
+active.
 
-A run counts from its launch until its job has ended for good, retries included. What an occurrence
-meets is decided when it is offered, and again whenever a run ends, inside the command that ended
-it: so the answer follows from state alone, and no crash can come between.
+A run is active from its launch until its job has ended, retries included. The policy is applied
+when an occurrence is *offered*. Waiting occurrences are checked again inside the command that ends
+a run, so the decision depends only on the state and no crash can come between.
 
-Occurrences that are late, and backfills without a rate, are never offered. They wait, and one
-starts when there is room: when nothing runs, or under `allow_all` fewer than CATCHUP_RUNS_MAX.
+Late occurrences, and backfills without a rate, are never offered. They wait until there is room:
+when no run is active or, under `allow_all`, when fewer than CATCHUP_RUNS_MAX are.
 """
 
 from __future__ import annotations
@@ -32,15 +33,16 @@ from cluster.machine.time.wheel import BACKFILL, STOP
 CATCHUP_RUNS_MAX = 10
 LATE_MAX = 1_000
 BUFFERED_MAX = 1_000
-STOP_GRACE_MS = 30_000  # for a worker to say how a run that was asked to stop has ended
+STOP_GRACE_MS = 30_000  # time for a worker to report a run that was asked to stop
 REPLACED_TEXT = "a newer occurrence of its schedule took its place"
 
-# These drop or stop what is in the way, so an occurrence on time goes before those that are late.
+# These policies skip or stop runs, so an on-time occurrence goes before late ones.
 IMPATIENT = frozenset(("skip", "cancel_other", "terminate_other"))
 
 
 class Offer(Struct):
-    """An occurrence and the line it stands in when it has to wait."""
+    """An occurrence that is passed to an overlap policy, with the queue (`line`) it would wait
+    in."""
 
     row: ScheduleRow
     kind: str
@@ -85,14 +87,14 @@ def _buffer_all(state: State, offer: Offer, effects: Effects) -> int:
 
 
 def _cancel_other(state: State, offer: Offer, effects: Effects) -> int:
-    """The newest waits until what runs has stopped."""
+    """Ask the active runs to stop, and keep only the newest occurrence waiting for them."""
     for older in offer.line:
         nominal_ms = older.nominal_ms if isinstance(older, ManualRun) else older
         offer.skip(state, effects, "replaced", nominal_ms)
     del offer.line[:]
     _stop_others(state, offer, effects, _ask_to_stop, "asked")
     if offer.row.id not in state.tables.runs:
-        return offer.launch(state, effects)  # nobody was executing what stood in the way
+        return offer.launch(state, effects)  # No worker was executing the other runs.
     return offer.wait(state, effects)
 
 
@@ -138,7 +140,7 @@ def _stop_others(
             state, offer.row, effects, "cancelled_other",
             nominal_ms=offer.nominal_ms, count=len(stopped), reason=reason, job_id=stopped[0],
         )  # fmt: skip
-    _book_ends(state)
+    _record_ends(state)
 
 
 def _has_clean_up(state: State, job_id: int) -> bool:
@@ -146,8 +148,8 @@ def _has_clean_up(state: State, job_id: int) -> bool:
 
 
 def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
-    """The run is a function that ends after its clean-up steps, which no later occurrence cuts
-    short. False: it was cancelled before."""
+    """Start the clean-up of a durable function's run. No later occurrence cuts the clean-up short.
+    Return False if the run was already cancelled."""
     job = state.own(job_id)
     if job is None or cancelled_for(state, job) is not None:
         return False
@@ -155,7 +157,8 @@ def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
 
 
 def _terminate(state: State, job_id: int, effects: Effects) -> bool:
-    """What it holds it keeps until it has ended, but nobody waits for that here."""
+    """Cancel a run at once. It keeps its resources until its attempt ends, but the schedule does
+    not wait for that."""
     job = state.own(job_id)
     if job is not None:
         cancel_one(state, job, REPLACED_TEXT, effects)
@@ -165,11 +168,14 @@ def _terminate(state: State, job_id: int, effects: Effects) -> bool:
 
 
 def _ask_to_stop(state: State, job_id: int, effects: Effects) -> bool:
-    """A run that nobody executes ends at once; another one when its worker says so, or when its
-    time is up. False: it was asked before."""
+    """Ask a run to stop. Return False if it was asked or cancelled before.
+
+    A run that is not executing ends at once. Any other ends when its worker reports, or after the
+    grace period.
+    """
     job = state.tables.jobs.get(job_id)
     if job is None:
-        return False  # somebody has cancelled it
+        return False  # It is already cancelled.
     if job.state != lifecycle.RUNNING:
         return _terminate(state, job_id, effects)
     extra = extra_of(job)
@@ -182,7 +188,7 @@ def _ask_to_stop(state: State, job_id: int, effects: Effects) -> bool:
 
 
 def stop_overdue(state: State, due_ms: int, job_ids: Sequence[int], effects: Effects) -> None:
-    """Timer: whoever was asked to stop had its time."""
+    """Timer: cancel the runs that were asked to stop and whose grace period has ended."""
     for job_id in job_ids:
         job = state.tables.jobs.row(job_id)
         if job is None or job.extra is None or job.extra.stop_by_ms != due_ms:
@@ -201,7 +207,7 @@ def waiting_of(row: ScheduleRow) -> Waiting:
 
 
 def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> int:
-    """An occurrence that is on time. The job's id, 0 if none started."""
+    """Apply the overlap policy to an on-time occurrence. Return the new job's id, or 0."""
     if row.ended == MAX_EXECUTIONS:
         record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=MAX_EXECUTIONS)
         return 0
@@ -222,7 +228,7 @@ def offer_manual(
 
 
 def add_late(state: State, row: ScheduleRow, late: Sequence[int], effects: Effects) -> None:
-    """Occurrences to be made up for, oldest first. Beyond the bound the oldest are dropped."""
+    """Queue late occurrences for catch-up, oldest first. Beyond LATE_MAX the oldest are dropped."""
     line = waiting_of(row).late
     line.extend(late)
     record(state, row, effects, "catchup", nominal_ms=late[0], last_ms=late[-1], count=len(late))
@@ -241,9 +247,9 @@ def add_late(state: State, row: ScheduleRow, late: Sequence[int], effects: Effec
 
 
 def settle(state: State, effects: Effects) -> None:
-    """Book the runs that ended in this command, then start what waited for them."""
+    """Record the runs that ended in this command, then start the occurrences that waited."""
     while state.runs_ended or state.schedules_freed:
-        _book_ends(state)
+        _record_ends(state)
         freed, state.schedules_freed = state.schedules_freed, {}
         for schedule_id in freed:
             row = state.tables.schedules.get(schedule_id)
@@ -251,7 +257,7 @@ def settle(state: State, effects: Effects) -> None:
                 release(state, row, effects)
 
 
-def _book_ends(state: State) -> None:
+def _record_ends(state: State) -> None:
     ended, state.runs_ended = state.runs_ended, []
     for job in ended:
         extra = job.extra
@@ -265,8 +271,8 @@ def _book_ends(state: State) -> None:
 
 
 def release(state: State, row: ScheduleRow, effects: Effects) -> None:
-    """Start what waits for as long as there is room: what a person asked for, then the plan, then
-    backfills. A pause holds the plan only."""
+    """Start waiting runs while there is room: manual runs, then planned occurrences, then
+    backfills. A pause holds back only the planned occurrences."""
     waiting = row.waiting
     if waiting is None:
         return
@@ -290,7 +296,8 @@ def has_room(state: State, row: ScheduleRow, overlap: str) -> bool:
 
 
 def _next_line(row: ScheduleRow, waiting: Waiting) -> tuple[Any, str]:
-    """In nominal order, but what took the place of others does not wait behind older ones."""
+    """Choose the queue to launch from, and the kind of launch. The order is nominal, except that an
+    occurrence that replaced other runs does not wait behind late ones."""
     late, buffer = waiting.late, waiting.buffer
     if buffer and (not late or row.overlap in IMPATIENT or buffer[0] < late[0]):
         return buffer, "launched"
@@ -311,8 +318,8 @@ def _release_backfill(state: State, row: ScheduleRow, backfill: Backfill, effect
 
 
 def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
-    """Offer the next one, and plan the tick after it from now: ticks that a stalled cluster missed
-    do not come in a burst."""
+    """Offer a backfill's next occurrence. The next tick is measured from now, so that ticks missed
+    by a stalled cluster do not come in a burst."""
     backfill.timer, backfill.next_ms = None, 0
     nominal_ms = backfill.waiting.pop(0)
     offer = Offer(row, "backfilled", nominal_ms, backfill.buffer, backfill=backfill)
@@ -327,7 +334,7 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
 
 
 def ticks_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
-    """Timer; a schedule with two ticks at one moment is named twice."""
+    """Timer: tick the due backfills. A schedule with two due backfills is listed twice."""
     for schedule_id in dict.fromkeys(schedule_ids):
         row = state.tables.schedules.get(schedule_id)
         if row is None or row.waiting is None:

@@ -1,4 +1,4 @@
-"""Schedules in snapshots: rows to entries and back. Which runs are alive follows from the jobs."""
+"""Converts schedule rows to snapshot entries and back. Active runs are derived from the jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOTHING = new_waiting()
 
 
 def weight(rows: Sequence[ScheduleRow]) -> int:
-    """About how many bytes they take."""
+    """Estimate the bytes that these rows take in a snapshot."""
     return sum(len(row.payload) + 9 * _numbers(row.waiting) for row in rows)
 
 
@@ -51,7 +51,7 @@ def _backfill_entry(backfill: Backfill) -> BackfillEntry:
 
 
 def schedule_row(s: ScheduleEntry) -> ScheduleRow:
-    """A row without its timers."""
+    """Build a row from a snapshot entry. The caller sets its timers."""
     return ScheduleRow(
         s.id, s.spec, s.payload, s.cron, s.every_ms, s.next_fire_ms, s.created_ms,
         s.queue_timeout_ms, s.total_timeout_ms, s.paused, s.note, s.last_fire_ms, s.last_job_id,

@@ -1,4 +1,4 @@
-"""Read-only views of schedules and their backfills; see `views`, which offers them."""
+"""Read-only views of schedules and backfills, which `cluster.machine.views` re-exports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cluster.plan import Plan
 
 
 class OccurrenceOutcome(Struct, gc=False):
-    """How one of the last runs ended; `state` as in `lifecycle`."""
+    """The outcome of a recent run. `state` is a job state from `lifecycle`."""
 
     job_id: int
     state: int
@@ -29,8 +29,12 @@ class OccurrenceOutcome(Struct, gc=False):
 
 
 class ScheduleView(Struct, gc=False):
-    """A schedule. `late` occurrences are made up for one by one, `buffered` ones wait for their
-    turn, `manual` ones were triggered by hand. `recent` is oldest first, as are `events`."""
+    """A read-only copy of a schedule.
+
+    `late`, `buffered` and `manual` count the waiting runs: catch-up occurrences, occurrences that
+    the overlap policy holds back, and runs triggered by hand. `recent` and `events` are oldest
+    first.
+    """
 
     id: str
     spec: JobSpec
@@ -70,14 +74,15 @@ class ScheduleView(Struct, gc=False):
 
     @property
     def status(self) -> str:
-        """`pending`, `paused` or `ended`."""
+        """The schedule's status: `pending`, `paused` or `ended`."""
         if self.ended:
             return "ended"
         return "paused" if self.paused else "pending"
 
 
 class BackfillView(Struct, gc=False):
-    """`finished_ms` 0: it goes on. `next_ms` 0: it has no rate, or nothing left to offer."""
+    """A read-only copy of a backfill. `finished_ms` is 0 while it is in progress. `next_ms` is 0 if
+    it has no rate or no occurrences left."""
 
     id: int
     overlap: str
@@ -100,7 +105,7 @@ def schedule(state: State, schedule_id: str) -> ScheduleView | None:
 def schedules(
     state: State, after_id: str, limit: int, queues: SomeQueues | None = None
 ) -> list[ScheduleView]:
-    """Schedules in order of id, after `after_id`. With `queues`, those whose jobs go there."""
+    """Return a page of schedules after `after_id`, ordered by id, optionally only of `queues`."""
     table = state.tables.schedules
     ids = table.irange(minimum=after_id or None, inclusive=(False, True))
     rows = (row for i in ids if _is_of(queues, row := table[i]))
@@ -114,7 +119,7 @@ def _is_of(queues: SomeQueues | None, row: ScheduleRow) -> bool:
 def next_schedules(
     state: State, limit: int, queues: SomeQueues | None = None
 ) -> Search[list[ScheduleView]]:
-    """The schedules that run next, the soonest first."""
+    """Return the schedules that fire next, the soonest first."""
 
     def place(row: ScheduleRow) -> tuple[int, str] | None:
         is_shown = row.next_fire_ms and not row.paused and _is_of(queues, row)
@@ -148,7 +153,7 @@ def schedule_count(state: State) -> int:
 
 
 def backfills(state: State, schedule_id: str) -> list[BackfillView] | None:
-    """Newest first, those that finished lately included; None for an unknown schedule."""
+    """Return a schedule's open and recent backfills, newest first, or None if it is unknown."""
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return None
@@ -164,19 +169,22 @@ def _backfill(row: Backfill) -> BackfillView:
 
 
 def calendar_days(state: State) -> Mapping[str, frozenset[int]]:
-    """What policy reads. A later change makes a new mapping: who walks with this one may go on."""
+    """Return the days of all calendars. A change replaces the mapping, so a computation that is
+    using this one can safely continue."""
     return state.tables.calendars.days
 
 
 def missed(state: State) -> dict[str, int]:
-    """Occurrences that were not run, by reason, since the cluster began."""
+    """Count the occurrences that were not run since the cluster began, by reason."""
     return dict(state.missed)
 
 
 def last_successes(state: State) -> Callable[[], dict[str, tuple[int, int]]]:
-    """When a run of each schedule last succeeded, 0 if none of those that are remembered did, and
-    when it was created; left out are schedules of which nothing has run. What this returns may be
-    called in a thread."""
+    """Return a thread-safe function that maps each schedule id to (last success, creation time).
+
+    The last success is 0 if no remembered run succeeded. Schedules without a finished run are left
+    out.
+    """
     rows = list(dict.values(state.tables.schedules))
 
     def ended_ms() -> dict[str, tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""Jobs of a page that had nothing beside their rows come back in a few steps each."""
+"""Fast path that restores a page of cancelled jobs that have no side-table data."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 def live_again(state: State, former: Former, letters: Sequence[DeadJob], effects: Effects) -> bool:
-    """All of these cancelled jobs, whose ids grow. False, with nothing changed, if any needs a
-    closer look."""
+    """Restore all these cancelled jobs, which must be sorted by id. Return False, with nothing
+    changed, if any of them needs the general path."""
     tables, jobs = state.tables, [letter.job for letter in letters]
     ids = [job.id for job in jobs]
     own = {*ids}

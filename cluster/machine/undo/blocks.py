@@ -1,4 +1,4 @@
-"""Jobs of a page that are alike and never ran come back as blocks, and none gets a row."""
+"""Fast path that restores a homogeneous page of never-started jobs as blocks, without rows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Run(NamedTuple):
-    """Neighbours that differ in their payloads and keys only."""
+    """Jobs with consecutive ids that differ only in their payloads and keys."""
 
     ids: range
     payloads: list[bytes]
@@ -35,7 +35,7 @@ class Run(NamedTuple):
 
 
 def runs_of(state: State, former: Former) -> list[Run]:
-    """The cancelled jobs of a page, by growing ids. Empty if any of them needs a closer look."""
+    """Group a page's cancelled jobs into runs, by id. Return [] if any needs the general path."""
     tables, jobs = state.tables, former.letters.jobs
     count = len(jobs.ids)
     has_run = jobs.attempts or jobs.failures or jobs.workers or jobs.started_ms
@@ -46,7 +46,7 @@ def runs_of(state: State, former: Former) -> list[Run]:
     shared = (jobs.specs, jobs.states, jobs.created_ms, jobs.run_at_ms)
     columns = [[*spread(column, count)][order] for column in shared]
     found, at = list[Run](), 0
-    # An id less its place is the same for neighbours.
+    # Consecutive ids have the same difference between id and index.
     for (_, spec, was, created_ms, run_at_ms), like in groupby(
         zip(map(sub, ids, range(count)), *columns, strict=True)
     ):
@@ -66,17 +66,18 @@ def runs_of(state: State, former: Former) -> list[Run]:
 
 
 def return_blocks(state: State, former: Former, effects: Effects) -> list[int]:
-    """The ids of all jobs of the page, which live again. Empty, with nothing changed, if any needs
-    a closer look."""
+    """Restore all jobs of a page as blocks and return their ids. Return [], with nothing changed,
+    if any job needs the general path."""
     runs = runs_of(state, former)
     for run in runs:
         lengths = [*map(len, run.payloads)]
         for start, end in pairwise(cuts(lengths)):
             part = run._replace(ids=run.ids[start:end], payloads=run.payloads[start:end])
             block = _add(state, part, lengths[start:end], effects)
-            _tell_undone(block, part, former.letters.finished_ms[0], effects)
+            _report_undone(block, part, former.letters.finished_ms[0], effects)
     ids = sorted(former.letters.jobs.ids) if runs else []
-    table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)  # many share theirs
+    # Many jobs share keys.
+    table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)
     for job_id in filter(former.needs.__contains__, ids):
         if (keys := former.needs[job_id].keys) is not None:
             table.give(job_id, row_of(keys))
@@ -103,12 +104,12 @@ def _add(state: State, run: Run, lengths: list[int], effects: Effects) -> Block:
     return block
 
 
-def _tell_undone(block: Block, run: Run, finished_ms: int, effects: Effects) -> None:
-    """The end that they had."""
+def _report_undone(block: Block, run: Run, finished_ms: int, effects: Effects) -> None:
+    """Report in the effects that the cancellation of these jobs was undone."""
     was = lifecycle.CANCELLED
     like = Job(block.id, block.kind, run.payloads[0], was, run.created_ms, run.run_at_ms)
     some = Slice(like, block.payloads, block.ends, 0, 0, 0)
     ended = EndedTogether(some, run.ids, finished_ms, (), was, UNDONE)
-    if not isinstance(effects.jobs_undone, Ended):  # hardly any batch needs more than a list
+    if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
         effects.jobs_undone = Ended(effects.jobs_undone)
     effects.jobs_undone.add_unmade(ended.first(), block.live, ended)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class _ScheduleHead(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of a `ScheduleEntry`, which a noun's module cannot import."""
+    """The first fields of a `ScheduleEntry`, which cannot be imported here without a cycle."""
 
     id: str
     spec: JobSpec
@@ -39,7 +39,7 @@ _decode_schedule = msgspec.msgpack.Decoder(_FormerScheduleHead).decode
 
 
 def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Yields once for each unit of work, so that the caller can let others run."""
+    """Remove a tenant's data from the undo log, yielding after each unit of work."""
     log = state.tables[UndoLog]
     for entry in [entry for entry in log.entries.values() if entry.tenant == tenant]:
         log.drop(entry.id)

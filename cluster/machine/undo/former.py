@@ -1,7 +1,7 @@
-"""Jobs as they were before something was done to many of them, with all that stands beside them.
+"""Before-images of jobs, with their side-table data, for undoing a bulk operation.
 
-Most of it is in the history, too, but not what they waited for, what was to follow them, or how far
-they had come: these leave the state with the job.
+The history has most of this too. But it lacks a job's dependencies, callbacks and progress, which
+leave the state with the job.
 """
 
 from __future__ import annotations
@@ -40,10 +40,15 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Former(Struct, array_like=True, gc=False):
-    """`finished_ms` of a letter is when this was written. `steps`: of which workflow a job was
-    which step. `callers`: functions with calls that are taken back when they are cancelled.
-    `marks`: what replayed jobs were made to be, see `mark`. From level BILLS on, `spent`: by dead
-    letters; `called`: jobs that exist because a function has called them."""
+    """The before-image of some jobs, which are stored in the format of dead letters.
+
+    * `letters`: the jobs. For jobs that were live, `finished_ms` is when the image was taken.
+    * `steps`: the workflow id and step index of each job that was a step.
+    * `callers`: the functions whose completed calls are compensated on cancellation.
+    * `marks`: the checksums of replayed jobs; see `mark`.
+    * `spent`: the budget spending of dead letters, from level BILLS on.
+    * `called`: the jobs that a function's call created, from level BILLS on.
+    """
 
     letters: DeadColumns
     needs: dict[int, Needs] = {}
@@ -59,7 +64,7 @@ class Former(Struct, array_like=True, gc=False):
 
     @property
     def has_more(self) -> bool:
-        """Whether more than keys stood beside the rows of these jobs, which were live."""
+        """Whether these formerly live jobs had any side-table data other than keys."""
         return any(each.locks or each.notes for each in self.needs.values()) or bool(
             self.waits or self.callbacks or self.steps
             or self.checkpoints or self.functions or self.callers or self.called
@@ -69,12 +74,12 @@ class Former(Struct, array_like=True, gc=False):
         return list(letters_in(self.letters))
 
     def encoded(self) -> bytes:
-        """Without `spent` and `called` it is the same as earlier releases write."""
+        """Encode the image. Empty `spent` and `called` are omitted, as in earlier releases."""
         fields = msgspec.structs.astuple(self)
         return encode_with_values(fields if self.called else fields[: -1 if self.spent else -2])
 
     def only(self, job_ids: Collection[int]) -> Former:
-        """The same of these jobs alone."""
+        """Return a copy that lists only these jobs."""
         letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
         return msgspec.structs.replace(self, letters=columns_of(letters))
 
@@ -113,46 +118,46 @@ class _Letters(Struct, array_like=True, gc=False):
     jobs: _Jobs
 
 
-class _Begin(Struct, array_like=True, gc=False):
-    """The same as `Former`, as far as its ids."""
+class _FormerHead(Struct, array_like=True, gc=False):
+    """The first field of `Former`, for decoding only the job ids and specs."""
 
     letters: _Letters
 
 
-_decode_begin = msgspec.msgpack.Decoder(_Begin).decode
+_decode_head = msgspec.msgpack.Decoder(_FormerHead).decode
 _decode_specs = msgspec.msgpack.Decoder(list[JobSpec]).decode
 
 
 def ids_in(data: bytes) -> list[int]:
-    """The jobs of an encoded `Former`, without what they are."""
-    return _decode_begin(data).letters.jobs.ids
+    """Return the job ids in an encoded `Former` without decoding the jobs."""
+    return _decode_head(data).letters.jobs.ids
 
 
 def queues_in(data: bytes) -> set[str]:
     """The queues of the jobs in an encoded `Former`. This is much cheaper than decoding it."""
-    return {spec.queue for spec in _decode_specs(_decode_begin(data).letters.specs)}
+    return {spec.queue for spec in _decode_specs(_decode_head(data).letters.specs)}
 
 
 def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:
-    """Live jobs in the shape of dead letters. `error_type`: SKIPPED, or "" if they are about to be
-    cancelled."""
+    """Wrap live jobs as dead letters. `error_type` is SKIPPED, or "" for a cancellation."""
     return [DeadJob(job, now_ms, error_type, "") for job in jobs]
 
 
 def mark(job: Job) -> int:
-    """Another number once somebody has changed what the job does."""
+    """Return a checksum of a job's spec and payload, to detect later changes."""
     return crc32(_encode(job.kind.spec), crc32(job.payload))
 
 
 def former_of(state: State, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()) -> Former:
-    """`waits`: what is known of those that wait no longer."""
+    """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
+    the state."""
     tables = state.tables
     found = Former(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
     own = {letter.job.id for letter in letters}
     if have_more(tables, own):
         _add_needs(state, letters, found)
     if state.level >= BILLS and has_any(tables.spending, own):
-        # What a cancelled job has paid goes into the history with it, and would count twice.
+        # A cancelled job's spending moves to the history, and would count twice if restored.
         paid = [job_id for job_id in sorted(own) if job_id in tables.spending]
         found.spent = {job_id: tables.spending[job_id] for job_id in paid if job_id in tables.dead}
     is_saved = has_any(tables.checkpoints.states, own) or has_any(tables.functions.by_job, own)
@@ -202,5 +207,5 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: Former) -> None:
 
 
 def due_again_ms(state: State, was_ms: int) -> int:
-    """When a job that comes back is due: as before, so that it has its old place in line."""
+    """Return a restored job's due time. From level BILLS on it keeps its place in the queue."""
     return was_ms if state.level >= BILLS else max(was_ms, state.now_ms)

@@ -1,7 +1,7 @@
-"""What can be taken back: for an hour, and as far as there is room.
+"""The undo log, which keeps before-images of bulk operations for an hour, within a size limit.
 
-An entry is opened before a command about many things, which then writes what these were, page by
-page. An undo takes the pages one by one: whoever is interrupted goes on with those that are left.
+An entry is opened before a bulk operation, whose commands then write pages of before-images to it.
+An undo consumes the pages one by one, so an interrupted undo can continue with the rest.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 KEPT_MS = 3_600_000
-BYTES_MAX = 64 << 20  # of all pages; whoever has the most of them makes room
+BYTES_MAX = 64 << 20  # all pages; the tenant that uses the most loses pages first
 PAGE_BYTES = 1 << 20
 ENTRIES_MAX = 10_000
-ENTRY_BYTES = 200  # beside its page
-PREFIX = "n:"  # among the keys that expire
+ENTRY_BYTES = 200  # overhead per page
+PREFIX = "n:"  # marks undo entries among the expiry timer keys
 
-INDEXED_BYTES = 150  # of a job that a table of this node names beside the page
+INDEXED_BYTES = 150  # overhead per job in the in-memory indexes
 
-APART = ("followed", "left")  # pages of jobs that nobody wants back
+APART = ("followed", "left")  # page kinds whose jobs are not to be restored
 
 Kind = Literal["cancelled", "purged", "replayed", "followed", "schedule", "left"]
 
 
 class BeginUndo(Struct, array_like=True, frozen=True, gc=False, tag=181):
-    """Open an entry for what commands do that name it. `tenant`: whose share of the room it
-    takes."""
+    """Open an undo entry for the commands that will name its id. The entry counts against the
+    storage share of `tenant`."""
 
     action: Label
     by: Label = ""
@@ -63,8 +63,8 @@ class BeginUndo(Struct, array_like=True, frozen=True, gc=False, tag=181):
 
 
 class Undo(Struct, array_like=True, frozen=True, gc=False, tag=182):
-    """Take one page back. The machine forgets what has ended, so the leader says which of the jobs
-    that others waited for have `completed`."""
+    """Restore one page of an undo entry. The state machine does not keep finished jobs, so the
+    leader lists in `completed` the dependencies that have completed."""
 
     undo_id: Id
     page: Count
@@ -72,8 +72,11 @@ class Undo(Struct, array_like=True, frozen=True, gc=False, tag=182):
 
 
 class UndoEntry(Struct, array_like=True, frozen=True, gc=False):
-    """`jobs` were written down, `undone` of them came back, `lost` had to make room, and `left`
-    will not come back. `pages`: how many there were so far."""
+    """One bulk operation that can be undone.
+
+    `jobs` counts the recorded jobs. Of these, `undone` were restored, `lost` were evicted for lack
+    of space, and `left` cannot be restored. `pages` counts the pages written so far.
+    """
 
     id: int
     at_ms: int
@@ -88,12 +91,16 @@ class UndoEntry(Struct, array_like=True, frozen=True, gc=False):
 
 
 class UndoPage(Struct, array_like=True, frozen=True, gc=False):
-    """`jobs`, as `data` has them.
+    """A part of an undo entry: `data` describes `jobs` jobs.
 
-    `ran`: those whose attempts were told to stop; what follows their end comes later. `first`: the
-    lowest id of a job. `tried`: how many of the entry were undone when it was last tried to bring
-    these back; -1: never. `undos`: functions, with the first and last job that takes back their
-    calls. A page of the kind "left" names jobs that will not come back, and why."""
+    * `ran`: the jobs whose attempts were told to stop. Their follow-up jobs are recorded later.
+    * `first`: the lowest job id.
+    * `tried`: the entry's `undone` count at the last attempt to restore this page, or -1.
+    * `undos`: (function, first job, last job) for the jobs that compensate a function's calls.
+
+    A "followed" page lists jobs that were created as a consequence of the operation. A "left" page
+    lists jobs that cannot be restored, with the reasons.
+    """
 
     undo_id: int
     number: int
@@ -112,8 +119,11 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def turn(self) -> tuple[int, int, int]:
-        """Which page is taken back first: what was cancelled although it had only followed from the
-        same deed, then jobs before those that wait for them, then what followed."""
+        """The sort key for restoring pages.
+
+        First come cancelled jobs that the operation itself had caused, then jobs before their
+        dependents, and last the "followed" pages.
+        """
         if self.kind == "followed":
             return self.tried, 2, self.number
         if self.first > self.undo_id:
@@ -124,16 +134,16 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return decode_former(self.data)
 
     def named(self) -> list[int]:
-        """The jobs of a page that has only their ids."""
+        """Return the job ids of a "followed" or "left" page."""
         return [int.from_bytes(self.data[at : at + 8], "big") for at in range(0, 8 * self.jobs, 8)]
 
     def codes(self) -> dict[int, int]:
-        """Why jobs that are left will not come back."""
+        """Return the rejection code of each job of a "left" page."""
         return dict(zip(self.named(), self.data[8 * self.jobs :], strict=True))
 
 
 def _parts(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
-    """So that large payloads and step results hold nobody up for long."""
+    """Split jobs into pages by size, so that large ones do not block the event loop for long."""
     functions = state.tables.functions
     if state.level < ISOLATION or not functions.large.total:
         return lists_by_weight(letters, letter_weight, PAGE_BYTES)
@@ -150,14 +160,14 @@ def _packed(job_ids: list[int]) -> bytes:
 
 
 class UndoRecord(Struct, array_like=True, gc=False):
-    """Some of them in a snapshot."""
+    """A snapshot record with some undo entries or pages."""
 
     entries: list[UndoEntry]
     pages: list[UndoPage]
 
 
 class UndoLog:
-    """The table."""
+    """The table of undo entries and their pages."""
 
     section = "undo_log"
     record = UndoRecord
@@ -165,11 +175,11 @@ class UndoLog:
     def __init__(self) -> None:
         self.entries: dict[int, UndoEntry] = {}
         self.pages: dict[int, dict[int, UndoPage]] = {}  # by entry and number
-        self.writes_to = 0  # only inside a command: what follows from it belongs to this entry
+        self.writes_to = 0  # the entry that the current command writes to; otherwise 0
         self._followed: list[int] = []  # until `close`
         self._undos: list[tuple[int, int, int]] = []  # until `close`
-        self._undone_by: dict[int, range] = {}  # by function: the jobs that take back its calls
-        self._ran: dict[int, int] = {}  # by job: the entry
+        self._undone_by: dict[int, range] = {}  # function id -> its compensation jobs
+        self._ran: dict[int, int] = {}  # id of a stopping job -> entry id
         self._bytes = Counter[str]()  # by tenant
         self._counts = Usage()  # of entries
 
@@ -196,7 +206,7 @@ class UndoLog:
     # -- writing -----------------------------------------------------------------------------------
 
     def open(self, state: State, entry: UndoEntry) -> None:
-        """If there are too many entries, the tenant that has the most loses its oldest."""
+        """Add an entry. If there are too many, the tenant that has the most loses its oldest."""
         if len(self.entries) >= ENTRIES_MAX:
             tenant = self._counts.largest() if state.level >= ISOLATION else None
             self.drop(next(old.id for old in self.entries.values() if tenant in (None, old.tenant)))
@@ -206,14 +216,15 @@ class UndoLog:
     def keep_live(
         self, state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
     ) -> Steps[None]:
-        """Live jobs that are about to be cancelled, or skipped with the row by which they wait."""
+        """Record live jobs that are about to be cancelled. If they are about to be skipped instead,
+        `skipped` holds their dependency rows."""
         letters = letters_of(jobs, state.now_ms, SKIPPED if skipped else "")
         yield from self.keep(state, "cancelled", letters, skipped)
 
     def keep(
         self, state: State, kind: Kind, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()
     ) -> Steps[None]:
-        """Write down what these jobs are, for the entry that is written to."""
+        """Record the before-images of these jobs in the current entry."""
         old = [letter for letter in letters if letter.job.id < self.writes_to]
         new = [letter for letter in letters if letter.job.id > self.writes_to]  # see `turn`
         for count, some in enumerate(chain(_parts(state, old), _parts(state, new))):
@@ -242,7 +253,7 @@ class UndoLog:
 
     @staticmethod
     def letters(state: State, job_ids: Iterable[int]) -> list[DeadJob]:
-        """The dead letters among these."""
+        """Return the dead letters among these job ids."""
         dead = state.tables.dead
         return [dead[job_id] for job_id in dict.fromkeys(job_ids) if job_id in dead]
 
@@ -251,7 +262,7 @@ class UndoLog:
         return former_of(state, letters) if letters else None
 
     def keep_replayed(self, state: State, former: Former) -> None:
-        """Write down what those dead letters were that live again."""
+        """Record the before-images of those dead letters that were actually replayed."""
         rows = state.tables.jobs.rows_of(former.letters.jobs.ids)
         if rows:
             former = former.only({row.id for row in rows})
@@ -264,9 +275,9 @@ class UndoLog:
         self.write_page(UndoPage(0, 0, kind, len(ids), former.encoded(), ran, min(ids)))
 
     def write_page(self, page: UndoPage) -> None:
-        """For the entry that is written to."""
+        """Append a page to the current entry, and evict pages if the log is too large."""
         entry = self.entries.get(self.writes_to)
-        if entry is None:  # it had to make room
+        if entry is None:  # The entry was evicted.
             return
         page = replace(page, undo_id=entry.id, number=entry.pages)
         told = 0 if page.kind in APART else page.jobs
@@ -276,7 +287,8 @@ class UndoLog:
             most = max(self._bytes, key=lambda tenant: (self._bytes[tenant], tenant))
             if (
                 most == entry.tenant
-            ):  # who does this now is told; others rely on what they were told
+                # Drop the new page: its caller learns of the loss, whereas older entries were promised.
+            ):
                 self._lose(page)
             else:
                 undo_id = next(i for i in self.pages if self.entries[i].tenant == most)
@@ -295,25 +307,26 @@ class UndoLog:
             self.entries[entry.id] = replace(entry, lost=entry.lost + page.jobs)
 
     def follow(self, job_id: int) -> None:
-        """This job exists because others ended."""
+        """Record a job that was created because the current operation ended other jobs."""
         if self.writes_to:
             self._followed.append(job_id)
 
     def follow_undos(self, function: int, first: int, last: int) -> None:
-        """These jobs take back the calls of a function that was cancelled."""
+        """Record the range of jobs that compensate the calls of a cancelled function."""
         if self.writes_to:
             self._undos.append((function, first, last))
 
     def undos_of(self, function: int) -> range:
-        """Empty if nobody knows."""
+        """Return the ids of a function's compensation jobs, or an empty range if unknown."""
         return self._undone_by.get(function, range(0))
 
     def write_for_stopped(self, job_id: int) -> None:
-        """The attempt of a cancelled job has ended: what follows belongs to the same entry."""
+        """Reopen the entry that cancelled this job, to record what the end of its attempt
+        causes."""
         self.writes_to = self._ran.get(job_id, 0)
 
     def close(self) -> None:
-        """All that followed from a command is there."""
+        """Finish a command: write its follow-up jobs as a page, and leave the current entry."""
         if self._followed or self._undos:
             ids, undos = self._followed, tuple(self._undos)
             self.write_page(UndoPage(0, 0, "followed", len(ids), _packed(ids), undos=undos))
@@ -321,12 +334,12 @@ class UndoLog:
         self.writes_to = 0
 
     def open_pages(self, undo_id: int) -> list[UndoPage]:
-        """Those that can be taken back, in the order for that."""
+        """Return an entry's restorable pages, in the order in which to restore them."""
         pages = self.pages.get(undo_id, {}).values()
         return sorted((page for page in pages if page.kind != "left"), key=lambda page: page.turn)
 
     def cancelled(self, job_ids: set[int]) -> Steps[set[int]]:
-        """Those of these jobs that live again when another entry is undone."""
+        """Return those of these jobs that an undo of some cancellation would restore."""
         found = set[int]()
         for page in [page for pages in self.pages.values() for page in pages.values()]:
             if page.kind == "cancelled":
@@ -337,7 +350,7 @@ class UndoLog:
     # -- taking back -------------------------------------------------------------------------------
 
     def take(self, undo_id: int, number: int) -> UndoPage | None:
-        """The page, which is no longer here; None if there is none."""
+        """Remove a page and return it, or None if it does not exist."""
         pages = self.pages.get(undo_id, {})
         page = pages.pop(number, None)
         if page is None:
@@ -357,18 +370,18 @@ class UndoLog:
         return page
 
     def restore(self, page: UndoPage) -> None:
-        """Nothing has come of it."""
+        """Put back a page that was taken but could not be applied."""
         self._put(page)
 
     def put_back(self, page: UndoPage, former: Former, left: set[int]) -> None:
-        """These jobs of a page cannot come back yet."""
+        """Put back the part of a page whose jobs, `left`, cannot be restored yet."""
         ran = tuple(job_id for job_id in page.ran if job_id in left)
         data, tried = former.only(left).encoded(), self.entries[page.undo_id].undone
         self._put(replace(page, jobs=len(left), data=data, ran=ran, first=min(left), tried=tried))
 
     def remove_queues(self, page: UndoPage, prefix: str, code: int) -> None:
-        """Remove the jobs in queues with this prefix from a page. An undo names them with this
-        code."""
+        """Remove the jobs in queues with this prefix from a page. An undo reports them with this
+        rejection code."""
         former = page.former()
         ids = former.letters.jobs.ids
         kept = {e.job.id for e in former.jobs() if not e.job.kind.spec.queue.startswith(prefix)}
@@ -389,7 +402,7 @@ class UndoLog:
             self.drop(entry.id)
 
     def name_left(self, undo_id: int, codes: dict[int, int]) -> None:
-        """These jobs will not come back. Whoever asks again is told again."""
+        """Record why these jobs cannot be restored, so that a repeated request reports it too."""
         if codes:
             data = _packed([*codes]) + bytes(codes.values())
             self.writes_to = undo_id
@@ -408,7 +421,7 @@ class UndoLog:
             self._counts.add(entry.tenant, -1)
 
     def set_back(self, shift: Shift) -> None:
-        """What was written down is full of moments of the wrong time."""
+        """Drop all entries, because their before-images hold timestamps from the wrong clock."""
         for undo_id in [*self.entries]:
             self.drop(undo_id)
 
@@ -418,7 +431,7 @@ class UndoLog:
         )
         sizes = Counter[str]()
         for undo_id, pages in self.pages.items():
-            assert pages, f"undo {undo_id} keeps no page"
+            assert pages, f"undo {undo_id} has an empty page index"
             sizes[self.entries[undo_id].tenant] += sum(page.size for page in pages.values())
-        assert sizes == self._bytes, "bytes of what can be undone"
-        assert sizes.total() <= BYTES_MAX, "too much can be undone"
+        assert sizes == self._bytes, "the byte counts of the undo log are wrong"
+        assert sizes.total() <= BYTES_MAX, "the undo log exceeds its size limit"

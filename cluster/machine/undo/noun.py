@@ -1,4 +1,4 @@
-"""What is known of undo."""
+"""Declares the resource type of the undo log: table, commands, audit entries and error messages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def _look(state: State, command: Undo) -> tuple[str, Any]:
+def _audit_view(state: State, command: Undo) -> tuple[str, Any]:
     entry = state.tables[UndoLog].entries.get(command.undo_id)
     if entry is None:
         return f"undo {command.undo_id}", None
@@ -30,13 +30,17 @@ NOUN = Noun(
     commands=(BeginUndo,),
     audited={Undo: "undo"},
     reducers=("undo.returning",),
-    look=_look,
+    look=_audit_view,
     forget=forget_tenant,
     refusals={
         Rejected.UNKNOWN: (
             "unknown_undo",
-            "nothing is left to undo under this number, or it takes a key that sees more",
+            "nothing is left to undo under this number, or your API key is not allowed "
+            "to see the change",
         ),
-        Rejected.CONFLICT: ("conflict", "another schedule has this id now: delete it first"),
+        Rejected.CONFLICT: (
+            "conflict",
+            "another schedule has this id now; delete it first, then repeat the undo",
+        ),
     },
 )

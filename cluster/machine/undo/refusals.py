@@ -1,4 +1,4 @@
-"""Why a job does not become what it was. Nothing here changes the state."""
+"""Decides why an undo cannot restore a job. Nothing here changes the state."""
 
 from __future__ import annotations
 
@@ -27,30 +27,30 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, JobExtra
     from cluster.machine.undo.log import UndoPage
 
-# Another try may do it.
+# Temporary rejections: a later attempt may restore the job.
 NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 
 
 class Beside(NamedTuple):
-    """What stood beside the jobs of a page, and how to find it."""
+    """The working data for undoing one page: its side-table data, indexed by job id."""
 
     former: Former
     completed: frozenset[int]
     called: frozenset[int]
-    since_ms: int | None  # when the cancellation began, if that is what is taken back
+    since_ms: int | None  # when the cancellation began, if a cancellation is being undone
     waits: dict[int, Dependents]
     callbacks: dict[int, Callbacks]
     checkpoints: dict[int, Checkpoint]
     functions: dict[int, Function]
     callers: dict[int, Caller]
-    needless: list[int]  # jobs that are to be cancelled, as what they follow is taken back
-    begun: list[int]  # the same, but they have begun
+    needless: list[int]  # follow-up jobs to cancel, because their cause is being undone
+    begun: list[int]  # follow-up jobs that have already started
     cancelled: set[int]  # replayed jobs that another undo brings back
 
     @classmethod
     def of(cls, state: State, page: UndoPage, former: Former, completed: list[int]) -> Beside:
-        is_told = page.kind == "cancelled" and state.level >= BILLS
-        since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_told else None
+        is_cancellation = page.kind == "cancelled" and state.level >= BILLS
+        since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
         waits = {i: row for row in former.waits for i in range(row.first, row.first + row.count)}
         callbacks = {i: r for r in former.callbacks for i in range(r.first, r.first + r.count)}
         return cls(
@@ -61,19 +61,20 @@ class Beside(NamedTuple):
         )  # fmt: skip
 
     def wait_of(self, state: State, job: Job) -> Dependents | None:
-        """The row by which a cancelled job had waited for others."""
+        """Return the dependency row of a cancelled job that was waiting for other jobs."""
         if job.run_at_ms != lifecycle.FOR_JOBS_MS:
             return None
         return state.tables.dependents.of(job.id) or self.waits.get(job.id)
 
 
 def can_foresee(pages: Sequence[UndoPage]) -> bool:
-    """Not where jobs that followed were cancelled, too: they look as if they had begun."""
+    """Whether a dry run is reliable. It is not if follow-up jobs were cancelled too, because they
+    look as if they had started."""
     return not any(page.kind == "cancelled" and page.first > page.undo_id for page in pages)
 
 
 def foreseen(state: State, page: UndoPage) -> dict[int, int]:
-    """The jobs that an undo of this page would name, and why, as far as that is known before."""
+    """Predict the jobs of a page that an undo cannot restore, with their rejection codes."""
     if page.kind == "followed":
         return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
     if page.kind not in ("cancelled", "replayed"):
@@ -85,11 +86,11 @@ def foreseen(state: State, page: UndoPage) -> dict[int, int]:
 
 
 def why_gone(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
-    """Why a cancelled job cannot live again."""
+    """Return why a cancelled job cannot be restored, or None."""
     job, extra, tables = letter.job, letter.job.extra, state.tables
     if job.id in tables.jobs or job.id in tables.dead:
         return Rejected.STALE_VERSION
-    if job.id in beside.called:  # it would run for nobody, beside what undoes the other calls
+    if job.id in beside.called:  # Its caller no longer waits, and may be compensating.
         return Rejected.CALLED
     wait = beside.wait_of(state, job)
     if job.id in tables.stopping.by_job:
@@ -114,7 +115,8 @@ def why_gone(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
 
 
 def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
-    """It may also be with the job before this one, which had to take it back."""
+    """Whether the job can take its unique key again. The key may also be held by the job's
+    predecessor, to which it had returned."""
     if can_hold_again(state, extra, job_id):
         return True
     holder = state.tables.uniques[extra.unique_key].job_id
@@ -124,7 +126,7 @@ def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | 
 
 
 def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
-    """Whether the workflow or the function that the job is part of can go on from there."""
+    """Whether the job's workflow or durable function can continue if the job is restored."""
     if job_id in beside.callers:
         undos = state.tables.undo_log.undos_of(job_id)
         if not undos or _is_begun(state, undos, beside):
@@ -141,14 +143,14 @@ def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
 
 
 def _is_begun(state: State, undos: Sequence[int], beside: Beside) -> bool:
-    """Whether it is being undone. Then these are named, too."""
+    """Whether any of these compensation jobs has started. Those are added to `beside.begun`."""
     begun = have_begun(state, undos)
     beside.begun.extend(begun)
     return bool(begun)
 
 
 def why_replayed_stays(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
-    """Why a job that was replayed does not become a dead letter again."""
+    """Return why a replayed job cannot become a dead letter again, or None."""
     job_id, tables = letter.job.id, state.tables
     job = tables.jobs.row(job_id)
     if job_id in beside.cancelled:

@@ -1,7 +1,7 @@
-"""A job that comes back is part again of the workflow or function that it belonged to.
+"""Reattaches a restored job to its workflow.
 
-What was begun for its end, or to take back what had been done before, is withdrawn if none of it
-has begun. Otherwise the job stays away: an order whose payment went back must not be shipped.
+Steps and compensation jobs that the job's end had triggered are withdrawn if they have not started.
+If compensation has started, the job is not restored: a refunded order must not be shipped.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
 
 
 def have_begun(state: State, job_ids: Iterable[int]) -> list[int]:
-    """Those of these jobs that are over, have begun, or were tried before."""
+    """Return those of these jobs that have started at least once or have ended."""
     rows = ((job_id, state.tables.jobs.get(job_id)) for job_id in job_ids)
     return [i for i, job in rows if job is None or job.attempt or job.state not in PENDING]
 
 
 def can_rejoin(state: State, job_id: int, flow_id: int, place: int) -> bool:
-    """Whether the workflow can go on from this step, or from what undoes it."""
+    """Whether the workflow can take this job back as a step, or as a step's undo (`place` < 0)."""
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is None:
         return False
-    if not _is_of(flow, job_id, place):
+    if not _belongs_to_step(flow, job_id, place):
         return False
     if place < 0:
         return flow.steps[~place].undo != WAITING
     return flow.cancelled is None and not (flow.undoes and have_begun(state, undos_of(flow)))
 
 
-def _is_of(flow: Workflow, job_id: int, place: int) -> bool:
-    """Whether the step has not been begun anew since."""
+def _belongs_to_step(flow: Workflow, job_id: int, place: int) -> bool:
+    """Whether the job still belongs to the step, which may have been restarted since."""
     step, is_group = flow.steps[max(place, ~place)], flow.plans[max(place, ~place)].is_group
     if place < 0:
         return job_id in step.undo_bad if is_group else step.undo_id == job_id
@@ -45,23 +45,23 @@ def _is_of(flow: Workflow, job_id: int, place: int) -> bool:
 
 
 def bury_again(state: State, job_id: int, flow_id: int, place: int) -> bool:
-    """A purged dead letter is one again. Whether its workflow knows it."""
+    """Reattach a purged dead letter to its workflow. Return False if that is not possible."""
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is None:
         return False
     if place < 0 and flow.plans[~place].is_group:
         flow.steps[~place].undo_bad[job_id] = b""
-    if not _is_of(flow, job_id, place):
+    if not _belongs_to_step(flow, job_id, place):
         return False
     if place >= 0 and flow.plans[place].is_group:
-        flow.steps[place].bad[job_id] = b""  # the payload is with the letter
+        flow.steps[place].bad[job_id] = b""  # The dead letter holds the payload.
         state.tables.workflows.weigh(flow)
     state.tables.watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
     return True
 
 
 def undos_of(flow: Workflow) -> list[int]:
-    """The jobs that undo its steps so far."""
+    """Return the ids of the compensation jobs that the workflow has created so far."""
     found = list[int]()
     for step in flow.steps:
         found += [step.undo_id] if step.undo_id else []
@@ -73,20 +73,20 @@ def undos_of(flow: Workflow) -> list[int]:
 
 
 def rejoin(state: State, job_id: int, flow_id: int, place: int) -> tuple[list[int], list[int]]:
-    """Returns the jobs that are to be cancelled for that, of which the workflow will not hear, and
-    those that follow its end and have begun."""
+    """Reattach a restored job to its workflow. Return the jobs to cancel, which the workflow no
+    longer watches, and the dependent jobs that have already started."""
     flow, watched = state.tables.workflows.by_id[flow_id], state.tables.watched
     needless, begun = list[int](), list[int]()
     if place >= 0:
         if flow.undoes:
-            needless += _undo_no_more(state, flow)
+            needless += _abort_compensation(state, flow)
         for later in state.tables.workflows.graphs[flow.id].followers[place]:
             if flow.steps[later].state == RUNNING and not would_begin_without(
                 flow, later, (place,)
             ):
                 _withdraw(state, flow, later, needless, begun)
         if flow.plans[place].is_group:
-            flow.steps[place].bad[job_id] = b""  # the payload is with the job
+            flow.steps[place].bad[job_id] = b""  # The job holds the payload.
             state.tables.workflows.weigh(flow)
     watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
     revived(state, job_id)
@@ -96,7 +96,8 @@ def rejoin(state: State, job_id: int, flow_id: int, place: int) -> tuple[list[in
 def _withdraw(
     state: State, flow: Workflow, place: int, needless: list[int], begun: list[int]
 ) -> None:
-    """A step that would not have begun without the end that is taken back waits once more."""
+    """Reset a step that started only because of the end that is being undone. If its job has
+    already started, add the job to `begun` instead."""
     step = flow.steps[place]
     if not step.job_id or have_begun(state, (step.job_id,)):
         begun += [step.job_id] if step.job_id else step.runs
@@ -106,8 +107,8 @@ def _withdraw(
     flow.steps[place], flow.unjudged = Step(), True
 
 
-def _undo_no_more(state: State, flow: Workflow) -> list[int]:
-    """As if nothing of the workflow had failed. Returns the jobs that were to undo its steps."""
+def _abort_compensation(state: State, flow: Workflow) -> list[int]:
+    """Abort a workflow's compensation, and return the compensation jobs to cancel."""
     watched, needless = state.tables.watched, undos_of(flow)
     for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
         if step.undo_id:

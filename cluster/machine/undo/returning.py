@@ -1,6 +1,6 @@
-"""What was cancelled, purged or replayed is what it was, unless somebody has touched it since.
+"""Applies `Undo`: restores cancelled, purged and replayed jobs that nobody has changed since.
 
-A job that comes back counts as submitted once more, as its clone would.
+A restored job counts as submitted again in the totals, as a clone would.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, JobExtra
     from cluster.machine.undo.log import UndoPage
 
-AT_ONCE = 100  # jobs; others may run before the next ones
+AT_ONCE = 100  # jobs handled before yielding to the event loop
 RETURN = lifecycle.transitions("undo")
 RETURN_LATER = lifecycle.transitions("undo_later")
 EXPIRED = lifecycle.transitions("expire")
@@ -52,7 +52,7 @@ EXPIRED = lifecycle.transitions("expire")
 @reduces(BeginUndo)
 def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     undo_id = state.next_job_id
-    state.next_job_id += 1  # an id that no job has
+    state.next_job_id += 1  # Undo entries take their ids from the sequence of job ids.
     entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
     state.tables[UndoLog].open(state, entry)
     state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + KEPT_MS)
@@ -75,7 +75,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         return refused or Undone([], [])
     if page.kind == "followed":
         codes = yield from _stop_followers(state, page.named(), effects)
-        return _named(log, page, codes)
+        return _result_of(log, page, codes)
     former = page.former()
     if page.kind == "cancelled":
         effects.jobs_returning = effects.jobs_returning.union(former.letters.jobs.ids)
@@ -87,32 +87,32 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
 
 
 def _one_by_one(state: State, page: UndoPage, beside: Beside, effects: Effects) -> Steps[Result]:
-    log, former, way = state.tables[UndoLog], beside.former, _WAYS[page.kind]
+    log, former, restorer = state.tables[UndoLog], beside.former, _RESTORERS[page.kind]
     codes, letters = dict[int, int](), sorted(former.jobs(), key=lambda letter: letter.job.id)
-    if way is _replayed_no_more and state.level >= BILLS:
+    if restorer is _revert_replay and state.level >= BILLS:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
         if gone:
             beside.cancelled.update((yield from log.cancelled(gone)))
-    if way is _live_again and live_again(state, former, letters, effects):
+    if restorer is _restore_cancelled and live_again(state, former, letters, effects):
         codes, letters = {letter.job.id: 0 for letter in letters}, []
     for letter in letters:
-        codes[letter.job.id] = int(way(state, letter, beside, effects) or 0)
+        codes[letter.job.id] = int(restorer(state, letter, beside, effects) or 0)
         if beside.needless:
             yield from _stop_followers(state, beside.needless, effects)
             beside.needless.clear()
         if len(codes) % AT_ONCE == 0:
             yield
-    _tell_undone(page, codes, effects)
+    _report_undone(page, codes, effects)
     left = {job_id for job_id, code in codes.items() if code in NOT_YET}
     undone = [*codes.values()].count(0)
     log.count_undone(page.undo_id, undone, len(codes) - undone - len(left))
     if left:
         log.put_back(page, former, left)
-    return _named(log, page, codes | dict.fromkeys(beside.begun, int(Rejected.NOT_READY)))
+    return _result_of(log, page, codes | dict.fromkeys(beside.begun, int(Rejected.NOT_READY)))
 
 
-def _tell_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
-    """The ends that jobs had which live again, from rows of their own."""
+def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
+    """Report the undone ends of restored jobs in the effects, using fresh copies of their rows."""
     for letter in page.former().jobs() if page.kind == "cancelled" else ():
         job = letter.job
         if codes[job.id]:
@@ -126,15 +126,14 @@ def _tell_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> Non
         effects.jobs_undone.append(Finished(job, letter.finished_ms, error_type=UNDONE))
 
 
-def _named(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
+def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
     gone = {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
     log.name_left(page.undo_id, gone)
     return Undone([*codes], [*codes.values()])
 
 
 def _stop_followers(state: State, ids: list[int], effects: Effects) -> Steps[dict[int, int]]:
-    """Jobs that others were followed by are cancelled if they have not begun. Nothing follows upon
-    that."""
+    """Cancel the follow-up jobs that have not started, without triggering their callbacks."""
     codes = dict[int, int]()
     for job_id in ids:
         if have_begun(state, (job_id,)):
@@ -161,18 +160,20 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 # -- cancelled jobs --------------------------------------------------------------------------------
 
 
-def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects) -> Rejected | None:
+def _restore_cancelled(
+    state: State, letter: DeadJob, beside: Beside, effects: Effects
+) -> Rejected | None:
     job, tables = letter.job, state.tables
     wait = beside.wait_of(state, job)
     if refused := why_gone(state, letter, beside):
         return refused
     gone_ms = state.now_ms - letter.finished_ms
     due_ms = job.run_at_ms if job.state != lifecycle.RUNNING else state.now_ms
-    if due_ms == lifecycle.FOR_JOBS_MS:  # for a lock, or for other jobs
+    if due_ms == lifecycle.FOR_JOBS_MS:  # It waited for a lock or for other jobs.
         due_ms = wait.run_at_ms if wait is not None else 0
     function = beside.functions.get(job.id)
     if function is not None and function.waits and function.away == job.attempt:
-        due_ms = 0  # it had left for these waits, and only its next attempt can open them again
+        due_ms = 0  # It was suspended, and only its next attempt can reopen its waits.
     since_ms = due_again_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
     if wait is not None:
         wait = _wait_again(state, wait)
@@ -185,10 +186,10 @@ def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects)
     else:
         state.totals.uncancelled += 1
     if job.extra is not None:
-        _bound(state, job, job.extra, gone_ms)
+        _restore_timers(state, job, job.extra, gone_ms)
     job.state = lifecycle.CANCELLED
     tables.jobs.put_apart(job)
-    _give_back(state, job.id, beside)
+    _restore_side_tables(state, job.id, beside)
     if wait is not None or due_ms > state.now_ms:
         job.state = RETURN_LATER[job.state]
         job.run_at_ms = lifecycle.FOR_JOBS_MS if wait is not None else due_ms
@@ -201,7 +202,8 @@ def _live_again(state: State, letter: DeadJob, beside: Beside, effects: Effects)
 
 
 def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
-    """How long a job may wait is told from this moment and its expiry, so they move together."""
+    """Return the time since which a restored job counts as due. The queue timeout is derived from
+    this time and the expiry, so both move together."""
     due_ms, extra = job.run_at_ms, job.extra
     if extra is not None and extra.expires_at_ms and not is_named(extra.expires_at_ms):
         due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + gone_ms
@@ -214,7 +216,7 @@ def _is_held_behind(state: State, key: str, job_id: int) -> bool:
 
 
 def _wait_again(state: State, wait: Dependents) -> Dependents | None:
-    """The row by which jobs wait for others; None if all of these are over."""
+    """Restore a dependency row and return it. Return None if all dependencies have ended."""
     table = state.tables.dependents
     if table.of(wait.first) is not None:
         return wait
@@ -225,8 +227,9 @@ def _wait_again(state: State, wait: Dependents) -> Dependents | None:
     return None
 
 
-def _bound(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
-    """It may wait and live as much longer as it was gone; a moment that somebody named stays."""
+def _restore_timers(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
+    """Restore a job's timers, unique key and schedule run. Timeouts are extended by the time that
+    the job was cancelled, but an expiry that was given as a timestamp stays."""
     extra.stop_by_ms = 0
     expires_ms, has_begun = extra.expires_at_ms, job.state == lifecycle.RUNNING
     if expires_ms and not is_named(expires_ms):
@@ -245,7 +248,8 @@ def _bound(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
 
 
 def _records_before(function: Function, since_ms: int | None) -> int:
-    """Where its calls were cancelled a moment before it, it forgets that and calls anew."""
+    """Return how many records a restored function keeps. Records of calls that the same operation
+    cancelled are dropped, so that the function makes those calls again."""
     count = len(function.records)
     while count and since_ms is not None:
         last = function.records[count - 1]
@@ -259,8 +263,8 @@ def _records_before(function: Function, since_ms: int | None) -> int:
     return count
 
 
-def _give_back(state: State, job_id: int, beside: Beside) -> None:
-    """What stood beside the job: it has left the state with it."""
+def _restore_side_tables(state: State, job_id: int, beside: Beside) -> None:
+    """Restore a job's side-table data, which left the state with the job."""
     tables, former = state.tables, beside.former
     if (needs := former.needs.get(job_id)) is not None:
         if needs.keys is not None:
@@ -275,7 +279,7 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
     function = beside.functions.get(job_id)
     tables.mailboxes.bring_back(job_id, () if function is None else function.records)
     if function is not None:
-        function.waits = ()  # the next attempt opens them anew
+        function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
         repeat(state, job_id, _records_before(function, beside.since_ms))
@@ -295,8 +299,10 @@ def _give_back(state: State, job_id: int, beside: Beside) -> None:
 # -- dead letters ----------------------------------------------------------------------------------
 
 
-def _dead_again(state: State, letter: DeadJob, beside: Beside, effects: Effects) -> Rejected | None:
-    """A purged dead letter."""
+def _restore_purged(
+    state: State, letter: DeadJob, beside: Beside, effects: Effects
+) -> Rejected | None:
+    """Restore a purged dead letter."""
     job_id, tables = letter.job.id, state.tables
     if job_id in tables.jobs or job_id in tables.dead:
         return Rejected.STALE_VERSION
@@ -304,14 +310,14 @@ def _dead_again(state: State, letter: DeadJob, beside: Beside, effects: Effects)
     if step is not None and not bury_again(state, job_id, *step):
         return Rejected.UNDONE
     tables.dead.add(letter)
-    _give_back(state, job_id, beside)
+    _restore_side_tables(state, job_id, beside)
     return None
 
 
-def _replayed_no_more(
+def _revert_replay(
     state: State, letter: DeadJob, beside: Beside, effects: Effects
 ) -> Rejected | None:
-    """A dead letter that was replayed is one again, as if nobody had: nothing follows upon that."""
+    """Turn a replayed job back into its dead letter, without triggering callbacks."""
     job_id, tables = letter.job.id, state.tables
     if refused := why_replayed_stays(state, letter, beside):
         return refused
@@ -337,14 +343,17 @@ def _replayed_no_more(
     tables.job_notes.take(job_id)
     tables.turns.forget(job_id)
     tables.dead.add(letter)
-    _give_back(state, job_id, beside._replace(callbacks={}))
+    _restore_side_tables(state, job_id, beside._replace(callbacks={}))
     _report_dead_again(state, letter, effects)
     return None
 
 
 def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
-    """The history may hold a later end of the job, which was undone too. The failure must be its
-    last row again, because that row is what readers see once the dead letter is purged."""
+    """Report the original failure to the history again.
+
+    The history may hold a later end of the job, which was undone too. The failure must be its last
+    row again, because readers see that row once the dead letter is purged.
+    """
     failure = Finished(
         letter.job, letter.finished_ms, None, letter.error_type, letter.error_message, letter.log,
         is_repeat=True,
@@ -355,8 +364,8 @@ def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
     effects.jobs_dead_again.append((len(effects.jobs_finished), failure))
 
 
-_WAYS: dict[str, Callable[[State, DeadJob, Beside, Effects], Rejected | None]] = {
-    "cancelled": _live_again,
-    "purged": _dead_again,
-    "replayed": _replayed_no_more,
+_RESTORERS: dict[str, Callable[[State, DeadJob, Beside, Effects], Rejected | None]] = {
+    "cancelled": _restore_cancelled,
+    "purged": _restore_purged,
+    "replayed": _revert_replay,
 }

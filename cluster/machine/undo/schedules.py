@@ -1,4 +1,4 @@
-"""A schedule that was deleted, whole, and how it comes back."""
+"""Stores the before-image of a deleted schedule, and restores the schedule from it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ class FormerSchedule(Struct, array_like=True, gc=False):
 
 
 class FormerOpenSchedule(FormerSchedule, array_like=True, gc=False):
-    """A type of its own, so that the pages of older feature levels keep their bytes."""
+    """A before-image with omitted options. It is a separate type so that pages written at older
+    feature levels keep their bytes."""
 
     omissions: Omissions | None = None
 
@@ -39,7 +40,7 @@ _decode = msgspec.msgpack.Decoder(FormerOpenSchedule).decode
 
 
 def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
-    """Write down what it is, before it is deleted."""
+    """Write a schedule's before-image to the undo log before the schedule is deleted."""
     log, links = state.tables[UndoLog], state.tables.schedule_links.find(row.id)
     log.writes_to = undo_id
     entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
@@ -54,7 +55,7 @@ def schedule_of(data: bytes) -> ScheduleEntry:
 
 
 def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | None:
-    """It goes on as if it had been there: what it has missed is the leader's to decide."""
+    """Restore a deleted schedule. The leader decides about the occurrences it has missed."""
     former = _decode(data)
     row, calendars = schedule_row(former.entry), state.tables.calendars
     if row.id in state.tables.schedules:

@@ -1,4 +1,4 @@
-"""What a workflow consists of, and what can be done to one."""
+"""The definition of a workflow, and the commands that submit, cancel, retry and pause one."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Count, Ms
 from quorate.wire.parsing.limits import STEPS_MAX
 
-ITEM = -1  # among the inputs of a step
+ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
 
 
 def outcome_of(step: int) -> int:
-    """The input that is the whole outcome of a step; the step's number means its output."""
+    """Return the input code for a step's whole outcome. The plain step index means its output."""
     return -2 - step
 
 
 class Edge(Struct, array_like=True, frozen=True, gc=False):
-    """A step that must have come to an end, named by its number. With `at_least`, so many of its
-    items must have completed; with `when`, it must have returned such a thing."""
+    """A dependency on the step with index `step`, which must end as `on` says.
+
+    With `at_least`, that many of the step's items must have completed instead. With `when`, the
+    step's output must also meet that condition.
+    """
 
     step: Count
     on: Literal["success", "failure", "ended"] = "success"
@@ -31,8 +34,11 @@ class Edge(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
-    """What a step waits for: an event, for at most `limit_ms`; without an event, this time or a
-    moment. `takes`: the event is used up, so whoever waits later needs another one."""
+    """The definition of a step that waits for an event or a time.
+
+    With `event`, `limit_ms` is the timeout. Otherwise the step sleeps for `limit_ms` or until
+    `until_ms`. If `takes` is true, the step consumes the event, so a later wait needs a new one.
+    """
 
     event: str = ""
     limit_ms: Ms = 0
@@ -41,16 +47,20 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
 
 
 class StepPlan(Struct, array_like=True, frozen=True, gc=False):
-    """A step as it was defined. Its payload is `texts` with `inputs` between them: outputs of
-    earlier steps, or the item. `each`: it runs for every item of that step's output, or with
-    `items` of that list. `told_at`: numbers of completed items that a later step waits for."""
+    """The definition of a step.
+
+    The payload is `texts` with `inputs` inserted between them. An input is the output of an earlier
+    step, or the current item. A map step runs one job per item of the output of step `each`, or of
+    the literal list `items`. `told_at` lists the counts of completed items that later steps wait
+    for.
+    """
 
     id: str
     spec: JobSpec
     texts: tuple[bytes, ...]
     inputs: tuple[int, ...] = ()
     after: tuple[Edge, ...] = ()
-    join: Count = 0  # so many of `after` are enough; 0: all
+    join: Count = 0  # how many edges of `after` must be met; 0: all
     each: int | None = None
     items: bytes = b""
     max_parallel: Count = 0
@@ -59,9 +69,10 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     total_timeout_ms: Ms = 0
     undo: Callback | None = None
     needs: Needs | None = None
-    wait: Wait | None = None  # instead of a job
-    is_whole: bool = False  # it ends as all in `after` did, and returns its payload
-    on_success: Callback | None = None  # of each of its jobs; both from level HOLDS on
+    wait: Wait | None = None  # if set, the step waits instead of running a job
+    # Stands for a nested workflow: ends as the steps in `after` did, and returns its payload.
+    is_whole: bool = False
+    on_success: Callback | None = None  # Callbacks for each job of the step, from level HOLDS on.
     on_failure: Callback | None = None
 
     @property
@@ -74,20 +85,23 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def is_followed(self) -> bool:
-        """Whether a job of it, or one that undoes it, is followed by another one."""
+        """Whether the step or its undo has a callback."""
         told = (self, self.undo) if self.undo is not None else (self,)
         return any(each.on_success or each.on_failure for each in told)
 
     def sources(self) -> list[int]:
-        """The steps whose outcome this one is told, or depends on."""
+        """Return the indexes of the steps whose outcomes this step reads."""
         told = [place if place >= 0 else -2 - place for place in self.inputs if place != ITEM]
         told += [edge.step for edge in self.after if edge.when is not None]
         return told if self.each is None else [*told, self.each]
 
 
 class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
-    """Steps come after those that they wait for, so there is no cycle. Of one `key` there is one
-    workflow, until `key_ttl_ms` after its end. `timeout_ms`: how long all of it may take."""
+    """Start a workflow. Each step comes after its dependencies, so there are no cycles.
+
+    Only one workflow can hold a `key`, until `key_ttl_ms` after its end. `timeout_ms` limits the
+    whole workflow.
+    """
 
     name: str
     steps: Annotated[tuple[StepPlan, ...], Meta(min_length=1, max_length=STEPS_MAX)]
@@ -104,9 +118,9 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
             if step.inputs or step.each is not None:
                 named += step.sources()
             if named and not 0 <= min(named) <= max(named) < place:
-                raise ValueError("a step waits for one that does not come before it")
+                raise ValueError("a step depends on a step that does not come before it")
             if len(step.texts) != len(step.inputs) + 1:
-                raise ValueError("a payload has one text more than inputs")
+                raise ValueError("a payload needs exactly one more text than it has inputs")
 
 
 class CancelWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=77):
@@ -115,14 +129,15 @@ class CancelWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=77):
 
 
 class RetryWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=78):
-    """Run again what did not complete, and what depends on it; or everything."""
+    """Rerun the steps that did not complete and their dependents, or all steps if `failed_only` is
+    false."""
 
     workflow_id: int
     failed_only: bool = True
 
 
 class PauseWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=85):
-    """Submit none of its jobs any more, or go on. What has been submitted runs."""
+    """Pause or resume a workflow. A pause stops new jobs, and submitted jobs keep running."""
 
     workflow_id: int
     paused: bool = True

@@ -1,4 +1,4 @@
-"""Conditions on what a step returned: one value inside of its output, compared with a plain one."""
+"""Conditions on a step's output, which compare one value in the output with a constant."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _ORDER: dict[str, Callable[[Any, Any], bool]] = {
 }  # fmt: skip
 json = msgspec.json.Encoder().encode
 _PLACE = re.compile("[0-9]{1,9}")
-STORED = "$stored"  # in an object that stands for a large output, which only a store has
+STORED = "$stored"  # the key of a reference to a large output in external storage
 UNSEEN = "unseen: "  # before a condition on something inside of one
 
 
 class Condition(Struct, array_like=True, frozen=True, gc=False):
-    """`pointer` is one of RFC 6901; what is not there counts as null. Only two numbers, or two
-    texts, are less or greater than each other."""
+    """Compares the value at a JSON Pointer (RFC 6901) with a constant. A missing value counts as
+    null. An ordering comparison holds only between two numbers or two strings."""
 
     pointer: str
     comparison: Comparison
@@ -36,39 +36,43 @@ class Condition(Struct, array_like=True, frozen=True, gc=False):
 
 
 def unmet(conditions: list[Condition], output: bytes) -> list[str]:
-    """Those that this output does not fulfil, each once and as a text, for 1 equals true as a
-    value. An output with a number that is too large for any machine fulfils none. UNSEEN stands
-    before those that nobody here can judge."""
+    """Return the distinct conditions that this output does not meet.
+
+    They are returned as strings, because as values 1 and true would be equal. An output that cannot
+    be decoded meets no condition. A condition on an externally stored output cannot be evaluated,
+    and gets the prefix UNSEEN.
+    """
     named = {str(each): each for each in conditions}
     try:
         found = msgspec.json.decode(output) if named else None
     except (msgspec.DecodeError, RecursionError):
         return list(named)
-    told = []
+    failed = []
     for text, each in named.items():
         place = value_at(found, each.pointer)
         if _is_stored(place):
-            told.append(UNSEEN + text)
+            failed.append(UNSEEN + text)
         elif not _holds(each, place):
-            told.append(text)
-    return told
+            failed.append(text)
+    return failed
 
 
 def _is_stored(value: Any) -> bool:
-    """Whether it stands for a large output."""
+    """Whether the value is a reference to an externally stored output."""
     return isinstance(value, dict) and STORED in value
 
 
 def _holds(condition: Condition, found: Any) -> bool:
     kind, value = _kind(found), condition.value
-    alike = kind == _kind(value)
+    is_same_type = kind == _kind(value)
     if condition.comparison in ("==", "!="):
-        return (alike and found == value) == (condition.comparison == "==")
-    return alike and kind in (str, float) and _ORDER[condition.comparison](found, value)
+        return (is_same_type and found == value) == (condition.comparison == "==")
+    return is_same_type and kind in (str, float) and _ORDER[condition.comparison](found, value)
 
 
 def value_at(value: Any, pointer: str) -> Any:
-    """What is there, or the large output that it is inside of."""
+    """Resolve a JSON Pointer. If it leads into an externally stored output, return the
+    reference."""
     for part in pointer.split("/")[1:]:
         if _is_stored(value):
             return value
@@ -83,5 +87,5 @@ def value_at(value: Any, pointer: str) -> Any:
 
 
 def _kind(value: Any) -> type:
-    """1 and 1.0 are one number, and true is none."""
+    """Return the type for comparisons: int and float are one type, and bool is another."""
     return float if type(value) is int else type(value)

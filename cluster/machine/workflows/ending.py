@@ -1,4 +1,4 @@
-"""How a step ends, and what is kept of that."""
+"""Ends a workflow step, and stores its outcome if another step or an undo needs it."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
 
 
 def is_told(state: State, flow: Workflow, place: int) -> bool:
-    """Whether anybody will ask how this step ended."""
+    """Whether a later step or an undo reads this step's outcome."""
     return place in state.tables.workflows.graphs[flow.id].told
 
 
 def end_whole(state: State, flow: Workflow, place: int, payload: bytes) -> None:
-    """A step that stands for others ends as they did."""
+    """End the step that stands for a nested workflow, according to how the nested steps ended."""
     ends = [edge.step for edge in flow.plans[place].after]
     bad = [step for step in ends if flow.steps[step].state in BAD]
     if bad and state.level >= HOLDS:
@@ -62,7 +62,7 @@ def end_whole(state: State, flow: Workflow, place: int, payload: bytes) -> None:
 
 
 def complete(state: State, flow: Workflow, place: int, output: bytes) -> None:
-    """A step that has no job returns something."""
+    """Complete a step that has no job, with this output."""
     told = JobEnd("", flow.plans[place].id, "completed", 0, None, None, msgspec.Raw(output))
     flow.steps[place].outcome = encode_outcome(told)
     end_step(state, flow, place, lifecycle.COMPLETED, "")

@@ -1,4 +1,4 @@
-"""What the steps of workflows hear: events, and that their time to wait is up."""
+"""Delivers events to waiting workflow steps and durable functions, and times out waiting steps."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
 from cluster.machine.workflows.waiting import time_is_up
 from cluster.plan import key_bucket
 
-TOLD_AT_ONCE = 500
-LATE_MS = 3_000  # a timer that fires so late could not fire earlier, and no event could be sent
-LAST_CHANCE_MS = 60_000  # for an event after an outage
-# Before the idempotency key of an event. The key alone stands for the jobs of its rules. The keys
-# that users give are printable.
+DELIVERED_AT_ONCE = 500
+LATE_MS = 3_000  # A timer this late indicates an outage, during which no event could be sent.
+LAST_CHANCE_MS = 60_000  # extra time for an event to arrive after an outage
+# Prefix of an event's idempotency key. The bare key is used for the jobs that the event's rules
+# create. Users' keys are printable, so they cannot collide with this prefix.
 RECEIPT = "\x1devent "
 
 
@@ -59,8 +59,8 @@ def publish_event(state: State, command: PublishEvent, effects: Effects) -> Step
 
 
 def answered_before(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
-    """The answer that an event with this idempotency key got, or the refusal if the key came with
-    another request. In a receipt, `first` is when the event expires."""
+    """Return the stored result for this idempotency key, a rejection if the key was used for a
+    different request, or None. In the stored receipt, `first` holds the event's expiry time."""
     requests = state.tables.requests
     receipt = requests.get(RECEIPT + key)
     if any(each and each.fingerprint != fingerprint for each in (receipt, requests.get(key))):
@@ -101,11 +101,11 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
         events.put(row)
         state.timers.expire_key(EVENT + name, row.expires_ms)
     for count, (workflow_id, place) in enumerate(waiting, 1):
-        if count % TOLD_AT_ONCE == 0:
+        if count % DELIVERED_AT_ONCE == 0:
             yield
         flow = state.tables.workflows.by_id.get(workflow_id)
         if flow is None or flow.steps[place].state != RUNNING:
-            continue  # the step before it in this list was enough for its workflow
+            continue  # An earlier delivery in this loop has ended the step.
         complete(state, flow, place, command.payload)
         yield from advance(state, flow, effects, place)
     kept = row
@@ -118,8 +118,8 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
 
 
 def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
-    """The steps that an event reaches, and whether one of them uses it up: of all that would, who
-    has waited for longest."""
+    """Return the steps that an event reaches, and whether one of them consumes it. Among the
+    consuming steps, only the one that has waited longest gets the event."""
     by_id, reached, takers = state.tables.workflows.by_id, [], []
     for workflow_id, place in state.tables.workflows.waiting_for(name):
         flow = by_id[workflow_id]
@@ -134,7 +134,7 @@ def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
 
 
 def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[None]:
-    """Timer: the time of a step is up, unless it has ended or waits anew."""
+    """Timer: end a step's wait or a workflow's pause, unless the timer is out of date."""
     workflow_id, place = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
     if place == PAUSE:

@@ -1,4 +1,4 @@
-"""Which steps of a workflow wait for which: found out once, for one that ends concerns few."""
+"""Indexes the DAG of a workflow once, so that the end of a step touches only its dependents."""
 
 from __future__ import annotations
 
@@ -12,12 +12,17 @@ NOBODY = -1
 
 
 class Graph(Struct, frozen=True, gc=False):
-    """`followers` has those that wait for each step, in order; of `told` somebody asks how they
-    ended; for each item of what `lists` return a later step runs; `waits` run no job.
+    """Lookup tables derived from a workflow's definition. All values are step indexes.
 
-    A workflow inside of another one is a step behind its own steps: `owners` has that step for each
-    of these, or NOBODY. `entries`: for steps further inside, the first step of each workflow around
-    them. If one is skipped, the whole workflow is."""
+    * `followers`: the direct dependents of each step, in order.
+    * `told`: the steps whose outcome a later step or an undo reads.
+    * `lists`: the steps whose output a map step iterates over.
+    * `waits`: the steps that wait for an event or a time.
+    * `owners`: for each step, the step that stands for its nested workflow, or NOBODY. That step
+      comes after the nested steps.
+    * `entries`: for a nested step, the first step of each enclosing workflow. If one of these is
+      skipped, its whole workflow is skipped.
+    """
 
     followers: tuple[tuple[int, ...], ...]
     told: frozenset[int]
@@ -48,11 +53,12 @@ def graph_of(plans: Sequence[StepPlan]) -> Graph:
 
 
 def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tuple[int, ...]]:
-    """All first steps of an inner workflow wait for the same, so one of them tells of all."""
+    """Compute `Graph.entries`. All first steps of a nested workflow have the same dependencies, so
+    one of them represents the rest."""
     first: dict[int, int] = {}  # by the step that stands for the workflow
     found: dict[int, tuple[int, ...]] = {}
-    around: dict[int, tuple[int, ...]] = {}  # the workflows that a step is in, the outermost first
-    for place in reversed(range(len(plans))):  # each behind the step that stands for it
+    around: dict[int, tuple[int, ...]] = {}  # enclosing workflows, the outermost first
+    for place in reversed(range(len(plans))):  # owners before their nested steps
         owner = owners[place]
         if owner != NOBODY:
             around[place] = (*around.get(owner, ()), owner)

@@ -1,9 +1,11 @@
-"""What a workflow makes up for itself, so that a failure costs it nothing.
+"""Decides which step failures a workflow has handled, and which waits it no longer needs.
 
-Where some of several steps are enough, the others may fail. A step `after` the failure of another
-one may do its work in its place: a mail if no text message gets through. One that is told how the
-other ended only reports that, as one does that waits for any end: an order that could not be
-shipped is undone, also if somebody heard of it. And nothing makes up for time that is up.
+If a join needs only some of its dependencies, the others may fail. A step that runs on the failure
+of another is a fallback, such as an email when a text message fails, and handles that failure.
+
+A step that receives the failed step's outcome, or runs on any end, only reports the failure. An
+order that could not be shipped is still undone, even if someone was notified. Nothing handles the
+timeout of the workflow.
 """
 
 from __future__ import annotations
@@ -23,20 +25,20 @@ NOT_NEEDED = "no step needs it any more"
 
 
 def failures(state: State, flow: Workflow) -> list[int]:
-    """The steps for whose sake the workflow has failed."""
+    """Return the steps whose failures make the workflow fail."""
     if state.level >= HOLDS:
         return unhandled(flow, state.tables.workflows.graphs[flow.id])
     return [place for place, step in enumerate(flow.steps) if step.state in BAD]
 
 
 def unhandled(flow: Workflow, graph: Graph, whole: int = NOBODY) -> list[int]:
-    """Of the steps of a workflow, or of the one that `whole` stands for, those whose failure cost
-    something. All of them are over."""
+    """Return the steps with unhandled failures, in the workflow or in the nested workflow that step
+    `whole` stands for. All steps concerned must have ended."""
     steps = flow.steps
     own = [place for place, owner in enumerate(graph.owners) if owner == whole]
     if not any(steps[place].state in BAD for place in own):
         return []
-    missed = set[int]()  # the graph did not go on without them
+    missed = set[int]()  # steps that the workflow could not do without
     for place in reversed(own):
         is_lost = steps[place].state in (lifecycle.SKIPPED, *BAD)
         if is_lost and not _goes_on_without(flow, graph, place, missed):
@@ -49,33 +51,33 @@ def _goes_on_without(flow: Workflow, graph: Graph, place: int, missed: Container
     step = flow.steps[place]
     can_be_replaced = step.state in BAD and not flow.is_late(step.ended_ms)
     for later in graph.followers[place]:
-        beside = _beside(graph, later, place)
-        if beside == NOBODY:
+        sibling = _at_same_level(graph, later, place)
+        if sibling == NOBODY:
             continue
         follower = flow.steps[later]
         has_run = follower.started_ms > 0
         on = {edge.on for edge in flow.plans[later].after if edge.step == place}
-        is_told = beside == later and outcome_of(place) in flow.plans[later].inputs
-        stands_in = "failure" in on and has_run and not is_told
-        if can_be_replaced and stands_in and beside not in missed:
+        reads_outcome = sibling == later and outcome_of(place) in flow.plans[later].inputs
+        is_fallback = "failure" in on and has_run and not reads_outcome
+        if can_be_replaced and is_fallback and sibling not in missed:
             return True
         if "success" in on:
             is_followed = True
-            is_missed = is_missed or (not has_run and beside in missed)
+            is_missed = is_missed or (not has_run and sibling in missed)
     return is_followed and not is_missed
 
 
-def _beside(graph: Graph, later: int, place: int) -> int:
-    """The step that stands for a later one among those of the same workflow; NOBODY if it is
-    further outside."""
+def _at_same_level(graph: Graph, later: int, place: int) -> int:
+    """Return `later` or its enclosing step at the nesting level of `place`, or NOBODY if `later` is
+    outside that nested workflow."""
     while later != NOBODY and graph.owners[later] != graph.owners[place]:
         later = graph.owners[later]
     return later
 
 
 def has_begun_without(flow: Workflow, place: int, others: Container[int]) -> bool:
-    """Whether a step that completed would have begun without these others, too, or without more of
-    their items."""
+    """Whether this step completed, and would have started without the `others` steps or without
+    further items of theirs."""
     is_completed = flow.steps[place].state == lifecycle.COMPLETED
     return is_completed and would_begin_without(flow, place, others)
 
@@ -90,12 +92,13 @@ def would_begin_without(flow: Workflow, place: int, others: Container[int]) -> b
 
 
 def is_idle(level: int, flow: Workflow, graph: Graph, place: int, needed: set[int]) -> bool:
-    """Whether a step waits for an event or a time that changes nothing any more. `needed` caches
-    the steps that were found to be needed, so that many waits search a shared chain only once."""
+    """Whether a step waits for an event or a time that can no longer affect the workflow. `needed`
+    caches the steps that were found to be needed, so that many waits search a shared chain only
+    once."""
     if flow.steps[place].state != RUNNING:
         return False
     if level < ISOLATION:
-        return _is_forsaken(flow, graph, place)
+        return _is_unneeded_legacy(flow, graph, place)
     return _is_unneeded(flow, graph, place, needed)
 
 
@@ -133,11 +136,12 @@ def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | Non
     return waiting
 
 
-def _is_forsaken(flow: Workflow, graph: Graph, place: int) -> bool:
-    """The rule below level ISOLATION, by which an included workflow needs all of its waits."""
+def _is_unneeded_legacy(flow: Workflow, graph: Graph, place: int) -> bool:
+    """Whether a wait is unneeded by the rule below level ISOLATION, under which an included
+    workflow needs all of its waits."""
     followers = graph.followers[place]
     return bool(followers) and all(
         flow.steps[later].state != WAITING
-        or (flow.plans[later].is_whole and _is_forsaken(flow, graph, later))
+        or (flow.plans[later].is_whole and _is_unneeded_legacy(flow, graph, later))
         for later in followers
     )

@@ -1,8 +1,8 @@
-"""Items of a step that have no job yet.
+"""Builds the payloads of a map step's items lazily, as their jobs are created.
 
-They stay in the list that they come from: that of the definition, or what an earlier step returned.
-`Step.items` has the payloads of the next ones only, so one that waits takes hardly more than a job
-does in a block. Steps that began below level CORRECTIONS have all of them there.
+The items stay in their source list, which is in the definition or in an earlier step's output.
+`Step.items` holds only the next payloads, so a waiting item takes about as much memory as a job in
+a block. Steps that began below level CORRECTIONS hold all payloads there.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from cluster.machine.workflows.table import Workflow
 
 ITEMS_BYTES_MAX = 64 << 20
 READ_AT_ONCE = 1_000
-OUTPUT = b'"output":'  # of an outcome; within a text the quotes are escaped
-BETWEEN = b", \t\r\n"  # two items
-USUAL = (b",", b", ")  # the same; to go through other lists takes several times as long
+OUTPUT = b'"output":'  # the key in an outcome; inside a JSON string its quotes would be escaped
+BETWEEN = b", \t\r\n"  # the characters that can separate two items
+USUAL = (b",", b", ")  # common separators; other lists are several times slower to index
 
 _decode = msgspec.json.Decoder(list[Raw]).decode
 
 
 def lay_out(level: int, flow: Workflow, place: int) -> Steps[int]:
-    """All items of a step that begins wait for their jobs. Returns how many bytes the payloads of
-    these will have. Raises StepError."""
+    """Prepare the items of a map step that starts, and return the total bytes of their payloads.
+    Raises StepError."""
     plan, step = flow.plans[place], flow.steps[place]
     items = items_of(level, flow, plan)
     if level < CORRECTIONS:
@@ -72,7 +72,7 @@ def _checked(size: int) -> int:
 
 
 def _frame_pieces(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]:
-    """What stands around the item in each payload; also between, if it is there more than once."""
+    """Return the constant parts of the payload, before, between and after the uses of the item."""
     ends = [-1, *(at for at, place in enumerate(plan.inputs) if place == ITEM), len(plan.inputs)]
     parts = [
         replace(plan, texts=plan.texts[before + 1 : at + 1], inputs=plan.inputs[before + 1 : at])
@@ -82,12 +82,12 @@ def _frame_pieces(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]
 
 
 def _text(flow: Workflow, plan: StepPlan) -> bytes:
-    """Where the list stands."""
+    """Return the JSON text that contains the list of items."""
     return plan.items if plan.each is None else flow.steps[plan.each].outcome
 
 
 def _cuts(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
-    """Where the first item begins, and where each READ_AT_ONCE of them end."""
+    """Return the offsets of the list's start and of the end of each chunk of READ_AT_ONCE items."""
     text = _text(flow, plan)
     at = text.index(b"[", 0 if plan.each is None else text.index(OUTPUT)) + 1
     cuts = [at]
@@ -105,7 +105,7 @@ def _cuts(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
 
 
 def take_payloads(level: int, flow: Workflow, place: int, count: int) -> list[bytes]:
-    """The payloads of the next items, which wait no longer."""
+    """Remove the next `count` items from the step and return their payloads."""
     step = flow.steps[place]
     while len(step.items) < count and step.unread:
         _read(level, flow, place)
@@ -115,7 +115,7 @@ def take_payloads(level: int, flow: Workflow, place: int, count: int) -> list[by
 
 
 def _read(level: int, flow: Workflow, place: int) -> None:
-    """Some more payloads, behind those that are there."""
+    """Decode the next chunk of items, and queue their payloads after the existing ones."""
     plan, step = flow.plans[place], flow.steps[place]
     text = _text(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(BETWEEN)
     items = _decode(b"[%b]" % (text if plan.each is None else as_data(level, text)))
@@ -126,8 +126,8 @@ def _read(level: int, flow: Workflow, place: int) -> None:
 
 
 def leave_list(level: int, flow: Workflow, place: int) -> None:
-    """What a step returned will be gone. Who still goes through it takes the rest along, but for
-    steps that are over and depend on it: these begin anew as well."""
+    """Copy the unread items out of a step's output before that output is discarded. Map steps that
+    have ended and depend on the step are left out, because they restart too."""
     for later, plan in enumerate(flow.plans):
         step = flow.steps[later]
         if plan.each != place or (step.is_over and any(e.step == place for e in plan.after)):

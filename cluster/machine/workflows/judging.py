@@ -1,4 +1,4 @@
-"""Which steps may start, and which never will: pure questions about a definition and its steps."""
+"""Pure functions that decide whether a step starts, waits or is skipped, and build its payload."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ from cluster.machine.workflows.progress import outcome_so_far
 from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
 
-PAYLOAD_BYTES_MAX = 4 << 20  # of outputs joined together
+PAYLOAD_BYTES_MAX = 4 << 20  # limit of a payload that contains outputs
 ITEMS_MAX = 100_000
 FEW_BRACKETS = 100
 TOO_LARGE = (
     "its output is so large that only a store has it. Return less, or put a step between them that "
     "looks into it"
 )
-_STORED_OUTPUT = b'"output":{"%b":' % STORED.encode()  # within a text the quotes are escaped
+# Inside a JSON string, the quotes would be escaped.
+_STORED_OUTPUT = b'"output":{"%b":' % STORED.encode()
 
 _items = msgspec.json.Decoder(list[Raw]).decode
 
@@ -45,19 +46,25 @@ class Verdict(IntEnum):
 
 
 class StepError(Exception):
-    """A step cannot start as it was defined; says why."""
+    """A step cannot start as it was defined. The message becomes its failure reason."""
 
 
 def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
-    """What becomes of a step that waits; of one that is skipped, the first cause. Raises StepError
-    where nobody can tell."""
+    """Return the verdict for a waiting step, with the first cause if the step is skipped. Raises
+    StepError if a condition cannot be evaluated."""
     needed = plan.join or len(plan.after)
     fulfilled, waiting, cause = 0, 0, ""
     for edge in plan.after:
         step = flow.steps[edge.step]
-        if edge.when is not None and _ended_so(edge, step) and f"{UNSEEN}{edge.when}" in step.unmet:
-            told = f"nobody can tell whether step {flow.plans[edge.step].id} returned {edge.when}"
-            raise StepError(f"{told}: {TOO_LARGE}")
+        if (
+            edge.when is not None
+            and _ended_as_required(edge, step)
+            and f"{UNSEEN}{edge.when}" in step.unmet
+        ):
+            message = (
+                f"nobody can tell whether step {flow.plans[edge.step].id} returned {edge.when}"
+            )
+            raise StepError(f"{message}: {TOO_LARGE}")
         if is_fulfilled(edge, step):
             fulfilled += 1
         elif not step.is_over:
@@ -70,8 +77,8 @@ def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
 
 
 def judge_whole(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
-    """As `judge`, from level HOLDS on: a workflow inside of another one is skipped whole, and the
-    list that a step goes through is there before it begins."""
+    """Return the verdict for a waiting step from level HOLDS on. In addition to `judge`, a nested
+    workflow is skipped as a whole, and a map step waits for its list."""
     for entry in graph.entries.get(place, ()):
         first = flow.steps[entry]
         # A wait that started and then lost a race is skipped, too, but its workflow goes on.
@@ -92,10 +99,12 @@ def judge_whole(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[V
 def is_fulfilled(edge: Edge, step: Step) -> bool:
     if edge.at_least:
         return step.completed >= edge.at_least
-    return _ended_so(edge, step) and (edge.when is None or str(edge.when) not in step.unmet)
+    return _ended_as_required(edge, step) and (
+        edge.when is None or str(edge.when) not in step.unmet
+    )
 
 
-def _ended_so(edge: Edge, step: Step) -> bool:
+def _ended_as_required(edge: Edge, step: Step) -> bool:
     if edge.on == "success":
         return step.state == lifecycle.COMPLETED
     if edge.on == "failure":
@@ -106,21 +115,21 @@ def _ended_so(edge: Edge, step: Step) -> bool:
 def _cause(step_id: str, step: Step, edge: Edge) -> str:
     if step.state == lifecycle.SKIPPED:
         return step.reason
-    if edge.when is not None and _ended_so(edge, step):
+    if edge.when is not None and _ended_as_required(edge, step):
         return f"step {step_id} did not return {edge.when}"
     text = f"step {step_id} {lifecycle.STATUS[step.state]}"
     return f"{text}: {step.reason}" if step.reason else text
 
 
 def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
-    """The text for each reference to another step, read once however often it is repeated."""
+    """Return the JSON text of each input from another step, reading repeated inputs once."""
     places = sorted(set(plan.inputs) - {ITEM})
-    return {place: as_data(level, _told(level, flow, place)) for place in places}
+    return {place: as_data(level, _input_json(level, flow, place)) for place in places}
 
 
 def pieces_of(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
-    """The pieces of a payload. Its size is checked before anybody joins them, because a step may
-    repeat a large output thousands of times. Raises StepError."""
+    """Return the pieces of a payload. The size is checked before they are joined, because a step
+    may repeat a large output thousands of times. Raises StepError."""
     pieces = [plan.texts[0]]
     for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
         pieces += (item if place == ITEM else inputs[place], text)
@@ -133,15 +142,15 @@ def pieces_of(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") ->
 
 
 def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
-    """The payload of a job. Raises StepError."""
+    """Build the payload of a step's job. Raises StepError."""
     if not plan.inputs:
         return plan.texts[0]
     return b"".join(pieces_of(plan, inputs_of(level, flow, plan), item))
 
 
 def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
-    """The payload for each item. What stands around the item is put together once, as there may be
-    a hundred thousand. Raises StepError."""
+    """Build the payload for each item. The constant parts are built once, because there may be
+    100,000 items. Raises StepError."""
     if plan.inputs.count(ITEM) != 1:
         return [payload_of(level, flow, plan, item) for item in items]
     at = plan.inputs.index(ITEM)
@@ -153,16 +162,19 @@ def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) 
 
 
 def require_levels(plan: StepPlan, payloads: Iterable[bytes]) -> None:
-    """Refuse what only some decoders read. What jobs return has no more levels than a payload may
-    have, so a few around it do no harm; but a workflow inside of others adds its own to theirs.
-    Raises StepError."""
+    """Raise StepError if a payload is nested too deeply for some decoders.
+
+    Outputs of jobs are within the nesting limit already, so a few more levels around them do no
+    harm. But nested workflows add up their levels.
+    """
     own = sum(text.count(b"[") + text.count(b"{") for text in plan.texts)
     if own > (0 if plan.is_whole else FEW_BRACKETS) and any(map(is_too_deep, payloads)):
         raise StepError(f"what it is given is nested too deeply: {NESTED_MAX} levels are allowed")
 
 
-def _told(level: int, flow: Workflow, given: int) -> bytes:
-    """What a step returned, or how it ended; of one that goes on, how far it is."""
+def _input_json(level: int, flow: Workflow, given: int) -> bytes:
+    """Return the output or outcome that an input refers to, or the progress of an unfinished
+    step."""
     place = given if given >= 0 else -2 - given
     step = flow.steps[place]
     is_early = level >= HOLDS and not step.is_over
@@ -177,7 +189,7 @@ def output_of(step: Step) -> bytes:
 
 
 def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
-    """The items that a step runs for. Raises StepError."""
+    """Return the items that a map step runs for. Raises StepError."""
     outcome = flow.steps[plan.each].outcome if plan.each is not None else b""
     try:
         items = _items(_output(outcome).output if outcome else plan.items or b"null")
@@ -185,8 +197,8 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
         assert plan.each is not None
         source = flow.plans[plan.each].id
         if level >= CORRECTIONS and _STORED_OUTPUT in outcome:
-            told = f"nobody can go through what step {source} returned: {TOO_LARGE}"
-            raise StepError(told) from None
+            message = f"nobody can go through what step {source} returned: {TOO_LARGE}"
+            raise StepError(message) from None
         raise StepError(f"the output of step {source} is no list to go through") from None
     if len(items) > ITEMS_MAX:
         raise StepError(f"{len(items)} items are too many: {ITEMS_MAX} are allowed")

@@ -1,5 +1,5 @@
-"""Of one key there is one workflow: while it lives, and for a time after its end, as with jobs.
-That holds also when the workflow itself has been forgotten."""
+"""Unique keys of workflows. As with jobs, a workflow holds its key while it runs and for a ttl
+after its end, even if its row has been evicted by then."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from cluster.machine.state import State
 from cluster.machine.workflows.table import RUNNING, Workflow
 
 RESULTS_MAX = 100
-TTL_MS = 86_400_000  # of workflows that were submitted below level HOLDS
+TTL_MS = 86_400_000  # for workflows submitted below level HOLDS
 
 
 def stored_key(key: str) -> str:
-    """Among the keys of jobs, which have the name of a task behind one such sign."""
+    """Return the key's name in the table of unique keys. The second newline prevents a collision
+    with the keys of jobs, which have a task name after one newline."""
     return f"{key}\n\n"
 
 
 def holder(state: State, key: str) -> int:
-    """The workflow that has this key; 0: it is free."""
+    """Return the id of the workflow that holds this key, or 0."""
     if not key:
         return 0
     if state.level < HOLDS:
@@ -29,13 +30,13 @@ def holder(state: State, key: str) -> int:
 
 
 def hold_key(state: State, flow: Workflow) -> None:
-    """It lives, or lives again, unless another one has the key by now."""
+    """Take the key for a workflow that starts or reopens, unless another workflow holds it."""
     if flow.key and state.level >= HOLDS and holder(state, flow.key) in (0, flow.id):
         hold_unique(state, stored_key(flow.key), flow.id)
 
 
 def leave_key(state: State, flow: Workflow) -> None:
-    """It is over."""
+    """Record a finished workflow's result under its key, and start the key's ttl."""
     if flow.key and state.level >= HOLDS and holder(state, flow.key) == flow.id:
         key = stored_key(flow.key)
         record = UniqueRecord(flow.id, 0, flow.state, _results(state, flow))
@@ -44,7 +45,7 @@ def leave_key(state: State, flow: Workflow) -> None:
 
 
 def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
-    """The steps that completed and that nothing followed, with their jobs."""
+    """Return the step id and job id of each completed step after which no other step ran."""
     followers = state.tables.workflows.graphs[flow.id].followers
     ends = [
         (plan.id, step.job_id)
@@ -56,7 +57,7 @@ def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
 
 
 def give_keys(state: State) -> None:
-    """When the cluster reaches level HOLDS, after which nobody asks the workflows themselves."""
+    """Move workflow keys into the table of unique keys when the cluster reaches level HOLDS."""
     for flow in state.tables.workflows.rows():  # their order is the same on every member
         if not flow.key:
             continue

@@ -1,4 +1,4 @@
-"""What is known of workflows."""
+"""Declares the resource type of workflows: tables, commands, audit entries and error messages."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def _look(state: State, command: Any) -> tuple[str, Any]:
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = state.tables.workflows.by_id.get(command.workflow_id)
     shown = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
     return f"workflow {command.workflow_id}", shown
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Those that are over; no other is left."""
+    """Delete a tenant's finished workflows. It has no running ones by now."""
     table = state.tables.workflows
     for workflow_id in table.ended_in(f"{tenant}.") if state.level >= CORRECTIONS else ():
         table.forget(workflow_id)
@@ -48,7 +48,7 @@ NOUN = Noun(
         PauseWorkflow: "pause or resume",
     },
     reducers=("workflows.requests", "workflows.pausing"),
-    look=_look,
+    look=_audit_view,
     forget=_forget,
     refusals={
         Rejected.FULL: (

@@ -1,5 +1,5 @@
-"""Paused workflows: none of their jobs are submitted, until somebody lets them go on or their time
-is up."""
+"""Pauses and resumes workflows. A paused workflow submits no jobs until it is resumed or reaches
+its deadline."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
 
 
 def go_on(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
-    """Begin what was held back: the workflow was paused, or attempts from before still ran."""
+    """Start the steps and items that were held back by a pause or by old attempts that still
+    ran."""
     if flow.state != RUNNING:
         return
     for place, step in enumerate(flow.steps):
@@ -41,7 +42,8 @@ def go_on(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
 
 
 def end_pause(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
-    """Timer: the workflow may have no more time, so what has not begun fails."""
+    """Timer: end the pause of a workflow that has reached its deadline, so that its waiting steps
+    fail."""
     if flow.pause_ends_ms and flow.is_late(state.now_ms):
         flow.paused_ms = 0
         yield from go_on(state, flow, effects)

@@ -1,4 +1,4 @@
-"""What others are told of a step for each item, and of steps that are not over yet."""
+"""Builds the output of a map step, and the interim outcome of a step that has not ended."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NULL = msgspec.Raw(b"null")
 
 
 def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec.Raw:
-    """Numbers, the first errors, and by which tag the results are found."""
+    """Return a map step's output: item counts, the first errors, and the tag of its jobs."""
     plan, step = flow.plans[place], flow.steps[place]
     counts = {"total": step.total, "completed": step.completed, "failed": failed}
     errors = [{"job_id": str(job_id), "error": text} for job_id, text in step.errors]
@@ -23,7 +23,7 @@ def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec
 
 
 def outcome_so_far(level: int, flow: Workflow, place: int) -> bytes:
-    """For a step that begins without waiting for the end of this one."""
+    """Return a step's interim outcome, for a later step that starts before this one ends."""
     plan, step = flow.plans[place], flow.steps[place]
     output = NULL
     if plan.is_group and step.state != WAITING:

@@ -1,4 +1,4 @@
-"""What users ask of workflows: begin, cancel, try again."""
+"""Applies the commands that submit, cancel and retry workflows."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CANCELLED_AT_ONCE = 500
 
 @reduces(SubmitWorkflow)
 def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> Steps[Result]:
-    """The id of a workflow is one that no job has."""
+    """Start a workflow. Its id comes from the sequence of job ids."""
     table = state.tables.workflows
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
     if command.request_key and (answered := find_request(state, request)) is not None:
@@ -74,7 +74,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
 
 
 def _jobs(flow: Workflow) -> Iterator[int]:
-    """All that were created last; some may be over."""
+    """Yield the ids of the current jobs of all steps. Some of the jobs may have ended."""
     for step in flow.steps:
         ids = [step.job_id, *step.bad]
         for first, (count, _) in step.runs.items():
@@ -91,10 +91,10 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         return Rejected.NOT_READY
     if state.level >= HOLDS and holder(state, flow.key) not in (0, flow.id):
         return Rejected.CONFLICT
-    failed = _to_repeat(state, flow)
+    failed = _steps_to_retry(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
         return Rejected.NOT_DEAD
-    if command.failed_only and not flow.undoes and (refused := _why_not(state, flow, failed)):
+    if command.failed_only and not flow.undoes and (refused := _retry_refusal(state, flow, failed)):
         return refused
     was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
     is_whole = not command.failed_only or (was_undone and state.level >= HOLDS)
@@ -109,7 +109,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
             begin_anew(state, flow, place)
         elif place not in failed:
             if step.state == lifecycle.SKIPPED:
-                begin_anew(state, flow, place)  # others may need it by now
+                begin_anew(state, flow, place)  # Other steps may need it now.
             continue
         elif step.bad or step.unbegun:
             yield from _retry_items(state, flow, place, effects)
@@ -121,8 +121,8 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
     return DONE
 
 
-def _why_not(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
-    """Why the durable function of one of these steps cannot go on where it failed."""
+def _retry_refusal(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
+    """Return why the durable function of one of these steps cannot be retried, or None."""
     for place in sorted(places):
         step = flow.steps[place]
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
@@ -133,8 +133,8 @@ def _why_not(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
     return None
 
 
-def _to_repeat(state: State, flow: Workflow) -> set[int]:
-    """The steps whose failure counts; if there are none, all that failed."""
+def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
+    """Return the steps with unhandled failures or, if there are none, all failed steps."""
     if state.level < HOLDS:
         if flow.state == lifecycle.COMPLETED:
             return set()
@@ -149,16 +149,16 @@ def _to_repeat(state: State, flow: Workflow) -> set[int]:
 
 
 def _retry_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
-    """Run the items again that did not complete, and no others."""
+    """Rerun only the items that did not complete."""
     step, tables = flow.steps[place], state.tables
-    lives = {i: payload for i, payload in step.bad.items() if go_on(state, i, effects)}
+    retried = {i: payload for i, payload in step.bad.items() if go_on(state, i, effects)}
     tables.workflows.leave_jobs(flow, place)
     for job_id, payload in reversed(step.bad.items()):
-        if job_id in lives:
+        if job_id in retried:
             tables.watched.add(job_id, Watcher(WORKFLOWS, flow.id, place))
             continue
         dead = forget_dead(state, job_id)
         step.items.append(payload if dead is None else dead.job.payload)
-    step.bad, step.errors = lives, []
+    step.bad, step.errors = retried, []
     step.state, step.reason, step.ended_ms = RUNNING, "", 0
     yield from create_items(state, flow, place, effects)

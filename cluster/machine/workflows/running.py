@@ -1,4 +1,4 @@
-"""Workflows on their way: the entry that ends a job starts the steps that waited for it."""
+"""Advances running workflows. The log entry that ends a job starts the steps that waited for it."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ from cluster.machine.workflows.undoing import (
 from cluster.machine.workflows.waiting import begin_waiting, bound_pause
 
 UNBOUNDED = 1 << 62
-GIVEN_BYTES_MAX = 64 << 20  # to steps that begin at one time, as each gets a copy of its inputs
-OPEN_MAX = 10_000  # jobs of one step at a time
-CREATED_AT_ONCE = 1_000  # so that they live in blocks
+# Limits the payloads of steps that start together, as each gets a copy of its inputs.
+GIVEN_BYTES_MAX = 64 << 20
+OPEN_MAX = 10_000  # unfinished jobs per map step
+CREATED_AT_ONCE = 1_000  # Jobs are created in bulk so that they are stored in blocks.
 ERRORS_KEPT = 10
 
 COMPLETED, FAILED = lifecycle.COMPLETED, lifecycle.FAILED
@@ -57,8 +58,10 @@ COMPLETED, FAILED = lifecycle.COMPLETED, lifecycle.FAILED
 def advance(
     state: State, flow: Workflow, effects: Effects, moved: int | None = None
 ) -> Steps[None]:
-    """Start what may start, skip what never will, and end what is over. `moved`: the one step that
-    has come further since, if no more has happened."""
+    """Start the steps that are ready, skip those that can never start, and end a finished workflow.
+
+    If only one step has changed, pass it as `moved`, so that only its dependents are evaluated.
+    """
     room = GIVEN_BYTES_MAX if state.level >= CORRECTIONS else UNBOUNDED
     graph = state.tables.workflows.graphs[flow.id]
     if moved is None or flow.unjudged or flow.cancelled is not None or state.level < CORRECTIONS:
@@ -80,9 +83,9 @@ def advance(
 
 
 def _follow(state: State, flow: Workflow, moved: int, room: int, effects: Effects) -> Steps[int]:
-    """What becomes of the steps that wait for this one. Returns how many bytes they are given."""
+    """Evaluate the dependents of a changed step. Return the payload bytes of the started steps."""
     followers, given = state.tables.workflows.graphs[flow.id].followers, 0
-    concerned = [*followers[moved]]  # in order, as a heap is where it begins
+    concerned = [*followers[moved]]  # sorted, and therefore a valid heap
     while concerned:
         place = heappop(concerned)
         if flow.steps[place].state != WAITING:
@@ -95,12 +98,13 @@ def _follow(state: State, flow: Workflow, moved: int, room: int, effects: Effect
 
 
 def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
-    """What becomes of a step now. Returns how many bytes its jobs are given; `room` is left."""
+    """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
+    new jobs. `room` is the remaining byte budget."""
     plan, step = flow.plans[place], flow.steps[place]
     is_late = state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms)
     if step.state == RUNNING and (flow.cancelled is not None or is_late):
         if plan.is_group:
-            if not step.open:  # it was paused
+            if not step.open:  # The workflow was paused.
                 _end_group(state, flow, place)
         elif plan.wait is not None and flow.cancelled is not None:
             end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
@@ -131,7 +135,7 @@ def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects
 
 
 def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
-    """How many bytes its jobs are given; `room` is left for them."""
+    """Start a step and return the payload bytes of its jobs. `room` is the remaining budget."""
     yield
     plan, step = flow.plans[place], Step(RUNNING, started_ms=state.now_ms)
     flow.steps[place] = step
@@ -163,18 +167,18 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
 
 
 def start_clock(state: State, flow: Workflow) -> None:
-    """The workflow may take its whole time from now on."""
+    """Set the workflow's deadline to its full timeout from now."""
     flow.deadline_ms = state.now_ms + flow.timeout_ms if flow.timeout_ms else 0
     bound_pause(state, flow)
 
 
 def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
-    """Whether the time of the workflow is up. What looks after a failure may still begin."""
+    """Whether the workflow's deadline forbids this step. Failure handlers may still start."""
     return flow.is_late(now_ms) and all(edge.on == "success" for edge in plan.after)
 
 
 def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
-    """When its jobs have to be over."""
+    """Return the deadline for the jobs of a step, or 0 for none."""
     own_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
     if flow.is_late(state.now_ms) and not _is_too_late(flow, plan, state.now_ms):
         return own_ms
@@ -197,7 +201,7 @@ def _create(
 @on_end(WORKFLOWS)
 def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
     flow, place, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
-    if job.state != FAILED:  # a dead letter may live again
+    if job.state != FAILED:  # A dead letter can be retried, so it stays watched.
         state.tables.watched.drop(job.id, watcher)
     told = flow.plans[place] if place >= 0 else flow.plans[~place].undo
     if told is not None and (told.on_success or told.on_failure):
@@ -210,7 +214,7 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
         _close(state, flow, effects)
         return
     if flow.undoes:
-        return  # somebody brought back a job of a workflow that was undone
+        return  # The job was retried after its workflow was undone.
     step = flow.steps[place]
     if flow.plans[place].is_group:
         yield from _item_ended(state, flow, place, finished, effects)
@@ -239,7 +243,8 @@ def _error_of(flow: Workflow, finished: Finished) -> str:
 
 
 def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
-    """As many as may be open together; many at once where there is room for many."""
+    """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
+    until a whole batch fits."""
     plan, step, watched = flow.plans[place], flow.steps[place], state.tables.watched
     if flow.paused_ms or state.tables.stopping.are_of(flow.id):
         return
@@ -324,10 +329,11 @@ def _close(state: State, flow: Workflow, effects: Effects) -> None:
 
 
 def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
-    """Undo the last completed step that is not undone yet, if there is one."""
+    """Start undoing the latest completed step that is not undone yet. Return whether the workflow
+    is still undoing."""
     if any(step.undo == RUNNING for step in flow.steps):
         return True
-    has_all = state.level < HOLDS  # also a step for each item that had none
+    has_all = state.level < HOLDS  # Older levels also undo map steps without items.
     done = [
         (step.order, place)
         for place, step in enumerate(flow.steps)
@@ -339,7 +345,7 @@ def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
         return False
     flow.undoes = True
     if state.tables.stopping.are_of(flow.id):
-        return True  # what is undone may still be used by what runs
+        return True  # Attempts that still run may use what would be undone.
     _, place = max(done)
     plan, step = flow.plans[place], flow.steps[place]
     if plan.is_group:
@@ -353,7 +359,8 @@ def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
 
 
 def _was_undone(state: State, watcher: Watcher) -> bool:
-    """An order whose payment went back must not be shipped; the undo itself may be tried again."""
+    """Veto the retry of a step in an undone workflow: a refunded order must not be shipped. The
+    undo jobs themselves may be retried."""
     return watcher.place >= 0 and state.tables.workflows.by_id[watcher.id].undoes
 
 
@@ -362,7 +369,7 @@ RETRY_VETOES[WORKFLOWS] = _was_undone
 
 @on_revival(WORKFLOWS)
 def job_revived(state: State, watcher: Watcher, job_id: int) -> None:
-    """A dead letter lives again, whoever wanted it: what depends on it waits for it once more."""
+    """Reopen a step whose dead letter was retried, so that its dependents wait for it again."""
     flow, place = state.tables.workflows.by_id[watcher.id], watcher.place
     if place < 0:
         flow.steps[~place].undo = RUNNING
@@ -381,7 +388,7 @@ def job_revived(state: State, watcher: Watcher, job_id: int) -> None:
 
 
 def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
-    """Steps that depend on this one and are over wait once more."""
+    """Reset the finished steps that depend on this one, so that they wait again."""
     again = {first}
     for place, plan in enumerate(flow.plans):
         if not flow.steps[place].is_over or not any(edge.step in again for edge in plan.after):
@@ -396,7 +403,7 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
 
 
 def wait_anew(state: State, flow: Workflow) -> None:
-    """An event or a time that no step needed may decide something again."""
+    """Reset the skipped wait steps, because after a retry they may be needed again."""
     for place in state.tables.workflows.graphs[flow.id].waits:
         if flow.steps[place].state == lifecycle.SKIPPED:
             begin_anew(state, flow, place)
@@ -404,7 +411,7 @@ def wait_anew(state: State, flow: Workflow) -> None:
 
 
 def begin_anew(state: State, flow: Workflow, place: int) -> None:
-    """Forget what became of a step; jobs of it that failed are no dead letters any more."""
+    """Reset a step to waiting, and remove its failed jobs from the dead letters."""
     for job_id in state.tables.workflows.leave_jobs(flow, place):
         forget_dead(state, job_id)
     if place in state.tables.workflows.graphs[flow.id].lists:
@@ -413,7 +420,7 @@ def begin_anew(state: State, flow: Workflow, place: int) -> None:
 
 
 def reopen(state: State, flow: Workflow) -> None:
-    """The workflow goes on. If its time was up, or it was over, it has all of its time again."""
+    """Mark a workflow as running. If it had ended or timed out, its timeout starts again."""
     if flow.state != RUNNING or flow.is_late(state.now_ms):
         start_clock(state, flow)
     state.tables.workflows.reopen(flow)
@@ -423,7 +430,7 @@ def reopen(state: State, flow: Workflow) -> None:
 
 @on_purge(WORKFLOWS)
 def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
-    """The payload of an item is needed for another try."""
+    """Keep the payload of a purged item, which a retry of the workflow needs."""
     flow = state.tables.workflows.by_id[watcher.id]
     if watcher.place < 0:
         flow.steps[~watcher.place].undo_bad.pop(job_id, None)

@@ -1,4 +1,4 @@
-"""The rows of workflows: a definition, and what has become of each step."""
+"""The table of workflows, with the definition and the progress of each step."""
 
 from __future__ import annotations
 
@@ -19,29 +19,34 @@ if TYPE_CHECKING:
     from cluster.machine.time.shift import Shift
 
 WORKFLOWS = "workflows"
-WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # that go on
-KEPT_MAX = 10_000  # that are over; the oldest are forgotten first
+WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
+KEPT_MAX = 10_000  # finished workflows; the oldest are evicted first
 KEPT_BYTES_MAX = 64 << 20
 
-AWAITED = "w:"  # among the keys that expire
-PAUSE = -1  # in place of a step
+AWAITED = "w:"  # marks waiting steps among the expiry timer keys
+PAUSE = -1  # the step index in the timer key of a pause
 
-WAITING, RUNNING = lifecycle.SCHEDULED, lifecycle.RUNNING  # a step ends as jobs do
+WAITING, RUNNING = lifecycle.SCHEDULED, lifecycle.RUNNING  # Steps use the states of jobs.
 
 
 class Step(Struct, array_like=True, gc=False):
-    """`outcome` is kept for steps that are told of it, and for an undo.
+    """The progress of one step. `outcome` is stored if a later step or an undo reads it.
 
-    Of a step for each item: payloads of the next `items` that have no job yet, `open` jobs that are
-    not over, in `runs` by the first id with how many there were and are; `bad` jobs that did not
-    complete, with the payload where no dead letter has it; `errors` are the first of these."""
+    A map step also uses these fields:
+
+    * `items`: the payloads of the next items that have no job yet.
+    * `open`: the number of unfinished jobs.
+    * `runs`: the id ranges of these jobs, as first id -> (created, still open).
+    * `bad`: the jobs that did not complete, with the payload unless a dead letter has it.
+    * `errors`: the first errors of these jobs.
+    """
 
     state: int = WAITING
     reason: str = ""
     job_id: int = 0
     started_ms: int = 0
     ended_ms: int = 0
-    order: int = 0  # of completion
+    order: int = 0  # position in the order of completion
     outcome: bytes = b""
     total: int = 0
     completed: int = 0
@@ -52,17 +57,17 @@ class Step(Struct, array_like=True, gc=False):
     errors: list[tuple[int, str]] = []
     undo: int = WAITING
     undo_id: int = 0
-    due_ms: int = 0  # of a step that waits for an event or a time: when it does no longer
-    # Of a step for each item that has an undo: how those that completed ended, then the jobs that
-    # undo them, as `open`, `runs` and `bad` above.
+    due_ms: int = 0  # when the wait for an event or a time ends
+    # For a map step with an undo: the outcomes of the completed items, and the undo jobs, tracked
+    # like `open`, `runs` and `bad` above.
     done: list[bytes] = []
     done_bytes: int = 0
     undo_open: int = 0
     undo_runs: dict[int, tuple[int, int]] = {}
     undo_bad: dict[int, bytes] = {}
-    unmet: list[str] = []  # conditions that others have for its output
-    # Of a step for each item, see the module `items`: how many are unread in their list, where
-    # it is cut into pieces, the next one last, and what stands around an item in its payload.
+    unmet: list[str] = []  # the conditions of later steps that the output does not meet
+    # For a map step (see `items.py`): the number of items not yet decoded, the chunk offsets in
+    # reverse order, and the constant parts of the payload.
     unread: int = 0
     cuts: list[int] = []
     frame: tuple[bytes, ...] = ()
@@ -73,13 +78,13 @@ class Step(Struct, array_like=True, gc=False):
 
     @property
     def unbegun(self) -> int:
-        """Items that have no job yet."""
+        """The number of items that have no job yet."""
         return len(self.items) + self.unread
 
 
 class Workflow(Struct, array_like=True, gc=False):
-    """`state` as of a job; a workflow that undoes steps is over when that is done. Jobs that begin
-    before `deadline_ms` end by then."""
+    """One run of a workflow. `state` uses the states of jobs, and stays RUNNING while steps are
+    being undone. Jobs that start before `deadline_ms` must end by then."""
 
     id: int
     name: str
@@ -89,13 +94,13 @@ class Workflow(Struct, array_like=True, gc=False):
     created_ms: int
     state: int = RUNNING
     ended_ms: int = 0
-    cancelled: str | None = None  # why
+    cancelled: str | None = None  # the reason, if it was cancelled
     undoes: bool = False
     completions: int = 0
-    paused_ms: int = 0  # since when; 0: it goes on
+    paused_ms: int = 0  # when it was paused; 0: not paused
     timeout_ms: int = 0
-    deadline_ms: int = 0  # 0: it may take as long as it likes
-    unjudged: bool = False  # steps wait once more, and nobody has looked yet whether they may start
+    deadline_ms: int = 0  # 0: no deadline
+    unjudged: bool = False  # Steps were reset, and have not been evaluated since.
     key_ttl_ms: int = 0  # how long it keeps its key after its end
 
     @property
@@ -107,12 +112,12 @@ class Workflow(Struct, array_like=True, gc=False):
 
     @property
     def pause_ends_ms(self) -> int:
-        """0: it lasts until somebody ends it. After its time a workflow may only clean up, and be
-        paused again."""
+        """When the pause ends by itself, or 0 for never. A pause ends at the workflow's deadline. A
+        pause that begins after the deadline, during clean-up, has no end."""
         return self.deadline_ms if 0 < self.paused_ms < self.deadline_ms else 0
 
     def size(self) -> int:
-        """About how many bytes it holds."""
+        """Estimate the bytes that the workflow holds."""
         plans = sum(sum(map(len, plan.texts)) + len(plan.items) + 500 for plan in self.plans)
         return plans + sum(
             len(step.outcome)
@@ -126,8 +131,8 @@ class Workflow(Struct, array_like=True, gc=False):
 
 
 def _owner_of(plans: Sequence[StepPlan]) -> str:
-    """The tenant in whose share a workflow counts. All steps of a tenant's workflow are in its
-    queues."""
+    """Return the tenant whose share a workflow counts against. All steps of a tenant's workflow are
+    in that tenant's queues."""
     return prefix_owner(plans[0].spec.queue) if plans else ""
 
 
@@ -136,7 +141,7 @@ def await_key(workflow_id: int, place: int) -> str:
 
 
 class WorkflowTable:
-    """All workflows by id, and those that are over in the order in which they ended."""
+    """The table of workflows by id. It also keeps the finished ones in order of their end."""
 
     section = WORKFLOWS
     row = Workflow
@@ -144,16 +149,17 @@ class WorkflowTable:
     def __init__(self, watched: Watched, stopping: StoppingJobs) -> None:
         self.by_id: dict[int, Workflow] = {}
         self.by_key: dict[str, int] = {}  # below level HOLDS; see the module `keys`
-        self.graphs: dict[int, Graph] = {}  # by id; they follow from the plans
+        self.graphs: dict[int, Graph] = {}  # by id; derived from the plans
         self._over: dict[int, int] = {}  # id -> size
         self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
         self._over_bytes = Usage()
-        self.usage = Usage()  # of workflows that go on
+        self.usage = Usage()  # counts running workflows
         self.has_shares = False  # True from level ISOLATION on
-        self.half_undone: dict[int, None] = {}  # those that ended with an undo that had failed
+        self.half_undone: dict[int, None] = {}  # ids of workflows that ended with a failed undo
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
-        self._awaited: dict[str, dict[tuple[int, int], None]] = {}  # by event: workflow and place
+        # event -> (workflow id, step index)
+        self._awaited: dict[str, dict[tuple[int, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -164,7 +170,7 @@ class WorkflowTable:
         return self.usage.has_room(state, _owner_of(plans), 1, limit=limit, share=share)
 
     def rows(self) -> Iterator[Workflow]:
-        """All workflows, those that are over first, in the order in which they ended."""
+        """Yield all workflows: first the finished ones in order of their end, then the rest."""
         yield from (self.by_id[workflow_id] for workflow_id in self._over)
         yield from (self.by_id[i] for i in sorted(self.by_id) if i not in self._over)
 
@@ -197,7 +203,7 @@ class WorkflowTable:
             self.by_key[row.key] = row.id
 
     def end(self, row: Workflow) -> None:
-        """The workflow is over. If too many are kept, older ones are forgotten."""
+        """Register a workflow as finished, and evict older ones if too many are kept."""
         size = self._over[row.id] = row.size()
         self._over_of.setdefault(row.owner, {})[row.id] = None
         self._over_bytes.add(row.owner, size)
@@ -210,8 +216,8 @@ class WorkflowTable:
             self.forget(self.by_id[self._first_to_forget(row)])
 
     def _first_to_forget(self, ended: Workflow) -> int:
-        """The oldest finished workflow of the owner that keeps the most, so that a busy tenant
-        cannot push out the results of a quiet one. The workflow that has just ended stays."""
+        """Return the id of the workflow to evict: the oldest finished one of the tenant that keeps
+        the most, so that a busy tenant cannot displace a quiet one's results. `ended` stays."""
         if self.has_shares:
             if len(self._over) > KEPT_MAX:
                 _, owner = max(zip(map(len, self._over_of.values()), self._over_of, strict=True))
@@ -222,7 +228,7 @@ class WorkflowTable:
         return next(iter(self._over))
 
     def weigh(self, row: Workflow) -> None:
-        """One that is over holds more than before, or less."""
+        """Update the recorded size of a finished workflow."""
         if row.id in self._over:
             size = row.size()
             self._over_bytes.add(row.owner, size - self._over[row.id])
@@ -238,12 +244,12 @@ class WorkflowTable:
         self.half_undone.pop(row.id, None)
 
     def ended_in(self, prefix: str) -> list[Workflow]:
-        """Workflows that are over, and whose queues all begin with this prefix."""
+        """Return the finished workflows whose queues all begin with this prefix."""
         rows = [self.by_id[workflow_id] for workflow_id in self._over]
         return [row for row in rows if all(p.spec.queue.startswith(prefix) for p in row.plans)]
 
     def forget(self, row: Workflow) -> None:
-        """Forget a workflow that is over."""
+        """Delete a finished workflow."""
         self.reopen(row)
         del self.by_id[row.id], self.graphs[row.id]
         self.usage.add(row.owner, -1)
@@ -253,7 +259,7 @@ class WorkflowTable:
             self.leave_jobs(row, place)
 
     def leave_jobs(self, row: Workflow, place: int) -> list[int]:
-        """The jobs of a step that is over are not followed any more."""
+        """Stop watching the jobs of a finished step, and return their ids."""
         step = row.steps[place]
         ids = [step.job_id, *step.bad]
         for job_id in ids:
@@ -304,14 +310,18 @@ class WorkflowTable:
         awaited: dict[str, dict[tuple[int, int], None]] = {}
         for row in self.by_id.values():
             name = f"workflow {row.id}"
-            assert (row.state == RUNNING) == (row.id not in self._over), f"{name}: over or not"
-            assert (row.state == RUNNING) == (not row.ended_ms), f"{name}: ended at another time"
+            assert (row.state == RUNNING) == (row.id not in self._over), (
+                f"{name}: wrong finished index"
+            )
+            assert (row.state == RUNNING) == (not row.ended_ms), f"{name}: wrong end time"
             running = any(step.state == RUNNING for step in row.steps)
             undoing = any(step.undo == RUNNING for step in row.steps)
             stops = self._stopping.are_of(row.id)
-            goes_on = running or undoing or row.paused_ms > 0
-            is_awaited = goes_on or (stops and row.state == RUNNING)
-            assert (row.state == RUNNING) == is_awaited, f"{name}: waits for nobody"
+            is_active = running or undoing or row.paused_ms > 0
+            is_awaited = is_active or (stops and row.state == RUNNING)
+            assert (row.state == RUNNING) == is_awaited, (
+                f"{name}: its state does not match its steps"
+            )
             for place, step in enumerate(row.steps):
                 wait = row.plans[place].wait
                 if wait is not None and wait.event and step.state == RUNNING:
@@ -320,10 +330,12 @@ class WorkflowTable:
                     continue
                 left = sum(left for _, left in step.runs.values())
                 assert step.open >= left, f"{name}: step {place} has lost jobs"
-                assert bool(step.unread) == (len(step.cuts) > 1), f"{name}: step {place} reads on"
+                assert bool(step.unread) == (len(step.cuts) > 1), (
+                    f"{name}: step {place} has wrong chunk offsets"
+                )
                 if step.state == RUNNING:
                     is_awaited = bool(step.open or row.paused_ms or stops)
-                    assert is_awaited, f"{name}: step {place} waits for nobody"
-        assert awaited == self._awaited, "other events are waited for"
+                    assert is_awaited, f"{name}: step {place} is running without open jobs"
+        assert awaited == self._awaited, "the index of awaited events is wrong"
         assert self._over_bytes.total == sum(self._over.values()), "wrong size of kept workflows"
         assert self.usage.total == len(self.by_id) - len(self._over), "wrong count of workflows"

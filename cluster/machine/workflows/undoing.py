@@ -1,4 +1,5 @@
-"""Undoing a step for each item: a job for every item that completed, some at a time."""
+"""Creates the undo (compensation) jobs of steps. A map step gets one per completed item, in
+batches."""
 
 from __future__ import annotations
 
@@ -16,23 +17,23 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 
-OUTPUTS_BYTES_MAX = 64 << 20  # of all items of a step
+OUTPUTS_BYTES_MAX = 64 << 20  # outcomes kept for the undo of one map step
 UNDONE_AT_ONCE = 1_000
 
 
 def tagged(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
-    """The spec with tags by which the jobs of a workflow, or of one step, can be listed."""
+    """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
     own = (f"workflow:{flow.id}", tag_of(flow, plan))
     return replace(spec, tags=(*spec.tags, *own))
 
 
 def tag_of(flow: Workflow, plan: StepPlan) -> str:
-    """The tag of all jobs of a step."""
+    """Return the tag that all jobs of a step carry."""
     return f"workflow:{flow.id}/{plan.id}"
 
 
 def leave_run(state: State, runs: dict[int, tuple[int, int]], job_id: int) -> None:
-    """One of the jobs that were created together has ended."""
+    """Count a job out of its id range, and stop watching the range when all its jobs have ended."""
     first = state.tables.watched.run_of(job_id)
     count, left = runs.pop(first)
     if left > 1:
@@ -42,7 +43,8 @@ def leave_run(state: State, runs: dict[int, tuple[int, int]], job_id: int) -> No
 
 
 def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:
-    """How an item ended; outputs that are too many are left to the history."""
+    """Keep an item's outcome for its undo. Beyond the size limit, only the history has the
+    output."""
     if plan.undo is None:
         return
     if step.done_bytes > OUTPUTS_BYTES_MAX:
@@ -54,7 +56,7 @@ def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:
 def create_undo(
     state: State, flow: Workflow, plan: StepPlan, outcomes: list[bytes], effects: Effects
 ) -> range:
-    """A job for each of these outcomes of a step."""
+    """Create one undo job for each of these outcomes of a step."""
     assert plan.undo is not None
     undo = with_queue(state, plan.undo, plan.spec.queue)
     undo = replace(undo, spec=tagged(undo.spec, flow, plan))

@@ -1,4 +1,4 @@
-"""Read-only views of workflows, for the API edge."""
+"""Read-only views of workflows for the API."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ class Counts(NamedTuple):
 
 
 class StepView(NamedTuple):
-    """`output` is None if it is not kept here: the job's result has it. `counts` and `errors` are
-    those of a step for each item."""
+    """One step of a workflow. `output` is None if only the job's result has it. `counts` and
+    `errors` apply to map steps."""
 
     id: str
     task: str
@@ -67,7 +67,7 @@ class WorkflowView(NamedTuple):
 
 
 class WorkflowSummary(NamedTuple):
-    """`steps`: how many are in each status."""
+    """A workflow in a listing. `steps` counts its steps by status."""
 
     id: int
     name: str
@@ -89,8 +89,11 @@ def workflow(state: State, workflow_id: int) -> WorkflowView | None:
 def workflows(
     state: State, before_id: int, status: str, name: str, queues: SomeQueues | None = None
 ) -> Iterator[WorkflowSummary | None]:
-    """Newest first, those below this id; 0 and empty texts: all. None in place of one that does not
-    fit, or has a step in another queue than these. Others may run in between."""
+    """Yield the workflows with ids below `before_id`, newest first. 0 or "" disables a filter.
+
+    Yield None for a workflow that does not match or has a step outside `queues`, so that the caller
+    can let other tasks run in between.
+    """
     by_id = state.tables.workflows.by_id
     for workflow_id in sorted(by_id, reverse=True):
         flow = by_id.get(workflow_id)
@@ -105,8 +108,8 @@ def workflows(
 
 
 def end_of_key(state: State, key: str) -> tuple[str, Sequence[tuple[str, int]]]:
-    """How the workflow ended that has this key, and may be forgotten; and the jobs whose outputs
-    are its result, by step. Empty: nobody knows."""
+    """Return the final status of the workflow with this key, and the step and job ids that make up
+    its result. This works after the workflow was evicted. Both are empty if the end is unknown."""
     record = state.tables.uniques.get(stored_key(key))
     if record is None or not record.end:
         return "", ()
@@ -119,7 +122,7 @@ def is_over(state: State, workflow_id: int) -> bool:
 
 
 def is_gone_through(state: State, job_id: int) -> bool:
-    """Whether a step runs for each item of what this job returns."""
+    """Whether a map step iterates over this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
         if watcher.kind == WORKFLOWS and flow is not None:
@@ -128,7 +131,7 @@ def is_gone_through(state: State, job_id: int) -> bool:
 
 
 def is_passed_on(state: State, job_id: int) -> bool:
-    """Whether a later step gets what this job returns."""
+    """Whether a later step reads this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow, place = state.tables.workflows.by_id.get(watcher.id), watcher.place
         if watcher.kind == WORKFLOWS and flow is not None and place >= 0:
@@ -138,8 +141,7 @@ def is_passed_on(state: State, job_id: int) -> bool:
 
 
 def is_looked_into(state: State, job_id: int) -> bool:
-    """Whether the cluster itself reads what this job returns: a later step runs for each item of
-    it, or has a condition on it."""
+    """Whether the cluster itself reads this job's output, for a map step or a condition."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
         if watcher.kind == WORKFLOWS and flow is not None and watcher.place >= 0:
@@ -186,7 +188,7 @@ def _reason(state: State, flow: Workflow) -> str:
     if flow.cancelled is not None:
         return flow.cancelled
     if flow.state == lifecycle.COMPLETED:
-        return ""  # whatever failed was made up for
+        return ""  # Any failures were handled.
     bad = [place for place, step in enumerate(flow.steps) if step.state in BAD]
     if flow.state != RUNNING or flow.undoes:
         bad = unhandled(flow, state.tables.workflows.graphs[flow.id]) or bad

@@ -10,7 +10,8 @@ from cluster.machine.workflows.table import AWAITED, PAUSE, Workflow, await_key
 
 
 def begin_waiting(state: State, flow: Workflow, place: int) -> None:
-    """The turn of this step has come: what it waits for may have been there first."""
+    """Start a wait step. It ends at once if its event has already arrived or its time has
+    passed."""
     wait, step = flow.plans[place].wait, flow.steps[place]
     assert wait is not None
     event = state.tables.events.by_name.get(wait.event) if wait.event else None
@@ -42,6 +43,6 @@ def time_is_up(state: State, flow: Workflow, place: int) -> None:
 
 
 def bound_pause(state: State, flow: Workflow) -> None:
-    """A pause lasts no longer than the workflow may take."""
+    """Set a timer that ends a workflow's pause at its deadline."""
     if state.level >= HOLDS and flow.pause_ends_ms:
         state.timers.expire_key(AWAITED + await_key(flow.id, PAUSE), flow.pause_ends_ms)
