@@ -1,5 +1,5 @@
-"""Decisions of the leader that are pure calculations: when to retry, when a schedule fires.
+"""Pure decisions of the leader, such as what may start, when to retry and when a schedule fires.
 
-Their answers go into the log, their formulas do not, so any release may change them. Time and
-chance are arguments; nothing here waits, remembers or talks to anyone.
+The log holds the results and not the formulas, so any release may change the formulas. Time and
+randomness are passed as arguments. Nothing here does I/O or holds replicated state.
 """

@@ -1,7 +1,7 @@
-"""Which failures mean that what a job calls is down, and not that the job is wrong.
+"""Classifies errors that indicate an outage of a service that the job calls, not a bug in the job.
 
-Workers of any language report the name of an error, so the name tells: those of the usual clients
-for HTTP, databases and brokers, and whatever users call alike.
+Workers in any language report the error's type name, so that name decides. The patterns match the
+usual HTTP, database and broker clients, and users' errors with similar names.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ _WORDS = (
     "toomanyrequests",
     "overloaded",
     "internalserver",
-    "operationalerror",  # of Python's database interface
-    "httpfailed",  # of the built-in task http: no answer, 429 or 5xx
+    "operationalerror",  # from Python's DB-API
+    "httpfailed",  # from the built-in task http: no response, 429 or 5xx
 )
 _OUTAGE = re.compile("|".join(_WORDS), re.IGNORECASE)
 

@@ -1,8 +1,8 @@
-"""What a cluster does less of when it has too much to do: the least urgent first.
+"""Load shedding: an overloaded cluster gives up work in stages, the least urgent first.
 
-Measured by how long commands wait for their log entry, as everything else goes through there. A
-stage is reached and left one by one, and only when the wait has been long, or short, for a while:
-so a burst changes nothing, and nothing swings.
+Load is measured by how long commands wait for their log entry, because all work passes through the
+log. The stage changes one step at a time, and only after the wait has stayed long or short for a
+while. This hysteresis ignores bursts and prevents oscillation.
 """
 
 from __future__ import annotations
@@ -12,19 +12,22 @@ from quorate.wire.overload import STAGE_MAX
 STAGES = (
     "everything runs",
     "jobs of priority 8 to 10 do not start",
-    "and queries of finished jobs are slow",
-    "and new jobs are refused",
+    "queries of finished jobs are slowed down",
+    "new jobs are refused",
 )
-HELD_FROM = 8  # the first priority that waits
-REACHED_S, LEFT_S = 3.0, 5.0  # for so long it is too much, or little enough
-LEFT_SHARE = 0.5  # of the wait at which the stage was reached
-SLOW_FROM, SLOW_S = 2, 0.5  # for a query
+HELD_FROM = 8  # the most urgent priority that is held back
+REACHED_S, LEFT_S = 3.0, 5.0  # how long the load must persist to enter or leave a stage
+LEFT_SHARE = 0.5  # A stage is left below this fraction of the wait that triggers it.
+SLOW_FROM, SLOW_S = 2, 0.5  # from this stage on, each query is delayed by this time
 RETRY_MIN_S, RETRY_MAX_S = 5, 60
 
 
 class Overload:
-    """`wait_s`: so long a wait leads to the first stage, twice as long to the second, and so on; 0:
-    none does. `forced`: a stage that an operator asked for, None: what is measured."""
+    """Tracks the current load-shedding stage.
+
+    A wait of `wait_s` leads to the first stage, twice that to the second, and so on. 0 disables the
+    measurement. `forced` is a stage set by an operator, and overrides the measured one.
+    """
 
     def __init__(self, wait_s: float) -> None:
         self.forced: int | None = None
@@ -45,11 +48,11 @@ class Overload:
 
     @property
     def retry_after_s(self) -> int:
-        """When new jobs may be taken again: no stage is left sooner."""
+        """The Retry-After for refused jobs. No stage can be left sooner."""
         return min(max(round(LEFT_S + self._waited_s), RETRY_MIN_S), RETRY_MAX_S)
 
     def note(self, waited_s: float, now_s: float) -> bool:
-        """A command waited for so long. True: the stage has changed."""
+        """Record how long a command waited. Return whether the stage has changed."""
         self._waited_s = waited_s
         if not self._wait_s:
             return False
@@ -72,9 +75,10 @@ class Overload:
         return False
 
     def warnings(self) -> list[str]:
-        """What an operator should know."""
-        return [f"too much to do: {'; '.join(STAGES[1 : self.stage + 1])}"] if self.stage else []
+        """Return the warning for operators while load is being shed."""
+        measures = "; ".join(STAGES[1 : self.stage + 1])
+        return [f"the cluster has too much to do and sheds load: {measures}"] if self.stage else []
 
     def clear(self) -> None:
-        """Another node leads."""
+        """Reset the stage when this node stops leading."""
         self.forced, self._reached, self._high_since_s = None, 0, None

@@ -1,13 +1,13 @@
-"""How long a failed job waits: one function per strategy, one row per strategy in the table.
+"""The backoff strategies, which compute how long a failed job waits before its retry.
 
-Decides nothing else: whether there is a retry at all is a matter of the job's limits.
+The job's limits decide elsewhere whether it is retried at all.
 """
 
 from collections.abc import Callable
 from typing import Protocol
 
 SHIFT_MAX = 62  # doubling further than this exceeds any cap that fits into an int64
-FIBONACCI_STEPS_MAX = 92  # the same for Fibonacci numbers
+FIBONACCI_STEPS_MAX = 92  # likewise for Fibonacci numbers
 
 
 class RandomSource(Protocol):
@@ -17,17 +17,17 @@ class RandomSource(Protocol):
 
 
 def exponential(failures: int, base_ms: int, max_ms: int) -> int:
-    """base, 2 base, 4 base, 8 base ..."""
+    """Back off by 1, 2, 4, 8 ... times `base_ms`."""
     return min(max_ms, base_ms << min(failures - 1, SHIFT_MAX))
 
 
 def linear(failures: int, base_ms: int, max_ms: int) -> int:
-    """base, 2 base, 3 base, 4 base ..."""
+    """Back off by 1, 2, 3, 4 ... times `base_ms`."""
     return min(max_ms, base_ms * failures)
 
 
 def fibonacci(failures: int, base_ms: int, max_ms: int) -> int:
-    """base, base, 2 base, 3 base, 5 base ..."""
+    """Back off by 1, 1, 2, 3, 5 ... times `base_ms`."""
     current, following = 1, 1
     for _ in range(min(failures - 1, FIBONACCI_STEPS_MAX)):
         current, following = following, current + following
@@ -35,7 +35,7 @@ def fibonacci(failures: int, base_ms: int, max_ms: int) -> int:
 
 
 def fixed(_failures: int, base_ms: int, max_ms: int) -> int:
-    """base, base, base ..."""
+    """Back off by `base_ms` every time."""
     return min(max_ms, base_ms)
 
 
@@ -50,13 +50,13 @@ STRATEGIES: dict[str, Callable[[int, int, int], int]] = {
 def retry_delay_ms(
     strategy: str, failures: int, base_ms: int, max_ms: int, jitter: bool, rng: RandomSource
 ) -> int:
-    """The pause before the next attempt, from 0 to max_ms, after `failures` failures (at least 1).
+    """Return the delay before the next attempt, at most `max_ms`, after `failures` failures.
 
-    Jitter is "equal" (Brooker, Exponential Backoff And Jitter, 2015): half of the pause is kept,
-    the other half is drawn. Full jitter spreads a burst twice as wide, but lets a job that failed
-    five times try again at once, against what its owner wrote down.
+    Jitter is "equal jitter" (Brooker, Exponential Backoff And Jitter, 2015): half of the delay is
+    fixed, and the other half is random. Full jitter spreads a burst twice as wide, but can retry a
+    job at once after five failures, contrary to its configuration.
 
-    Raises ValueError for a strategy that is not in the table.
+    Raises ValueError for an unknown strategy.
     """
     delay_of = STRATEGIES.get(strategy)
     if delay_of is None:

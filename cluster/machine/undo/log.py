@@ -285,10 +285,8 @@ class UndoLog:
         self._put(page)
         while self._bytes.total() > BYTES_MAX:
             most = max(self._bytes, key=lambda tenant: (self._bytes[tenant], tenant))
-            if (
-                most == entry.tenant
-                # Drop the new page: its caller learns of the loss, whereas older entries were promised.
-            ):
+            if most == entry.tenant:
+                # Drop the new page: its caller learns of the loss, but others rely on older pages.
                 self._lose(page)
             else:
                 undo_id = next(i for i in self.pages if self.entries[i].tenant == most)

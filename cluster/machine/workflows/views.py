@@ -226,7 +226,7 @@ def _output(level: int, flow: Workflow, place: int) -> bytes | None:
 def _awaits(plan: StepPlan, step: Step) -> str:
     if plan.wait is None or step.state != RUNNING:
         return ""
-    return f"waits for event {plan.wait.event}" if plan.wait.event else "waits until its time"
+    return f"waits for event {plan.wait.event}" if plan.wait.event else "waits for its timer"
 
 
 def _counts(step: Step) -> Counts:

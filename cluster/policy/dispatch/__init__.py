@@ -1,5 +1,8 @@
-"""What may start: pure functions that the dispatcher, the short way of new jobs and the reason of a
-pending job all ask."""
+"""Decides which jobs may start, in which order and on which workers.
+
+The dispatcher, immediate dispatch and the `reason` of a pending job all evaluate the same gates on
+the same `Facts`, so they agree.
+"""
 
 from .gates import Facts, Taken, may_start, shut, taken
 

@@ -1,8 +1,7 @@
-"""The gates that a job which is due passes before a worker gets it.
+"""The gates: conditions that can block a due job, such as a pause or a limit.
 
-Each has the name that a waiting job shows as its reason, and looks at facts. It also tells who
-keeps it shut, so that nobody waits for ever behind one. A new one is a row here: nobody who asks
-needs to know of it.
+A gate's name is the `reason` that a waiting job shows. A gate can also name the jobs that keep it
+shut, for deadlock detection. To add a gate, add a row to `GATES`; its callers need no change.
 """
 
 from __future__ import annotations
@@ -13,9 +12,12 @@ from typing import NamedTuple, Protocol
 
 
 class Facts(NamedTuple):
-    """What is known of the queue and the name of a job. `is_offered`: some worker takes both. What
-    is full has reached a limit; what is broken waits until one job has tried.
-    Without room all workers that could take the job have given their resources away."""
+    """The inputs of the gates for one job. `name` means the task name.
+
+    `is_offered`: some worker serves both the queue and the task. `is_*_full`: that limit is
+    reached. `is_broken`: a circuit breaker is open. `is_room`: some suitable worker has enough free
+    resources.
+    """
 
     is_queue_paused: bool
     is_name_paused: bool
@@ -29,31 +31,31 @@ class Facts(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """Places that jobs hold until they end, all of them: `kind` and `name` say of what. There is
-    room for another job as soon as one of these has ended."""
+    """An exhausted resource, identified by `kind` and `name`, and the jobs that hold all of it.
+    Another job can start as soon as one of them ends."""
 
     kind: str
     name: str
     jobs: tuple[int, ...]
 
     def __hash__(self) -> int:
-        return hash((self.kind, self.name))  # there may be thousands of jobs
+        return hash((self.kind, self.name))  # Leave out `jobs`, which may be thousands.
 
 
 class Takers(Protocol):
-    """Who has what one waiting job needs. Only jobs that wait for others themselves are named: any
-    other will end, and so the gate will open."""
+    """Finds the jobs that hold what a waiting job needs. Only holders that themselves wait for
+    other jobs are reported, because any other holder will end and so open the gate."""
 
     def of_limit(self, kind: str) -> Iterable[Taken]:
-        """Of each limit of this kind that is reached."""
+        """Return the holders of each reached limit of this kind."""
 
     def of_resources(self) -> Iterable[Taken]:
-        """Of the workers that could take the job."""
+        """Return the holders of resources on the workers that could take the job."""
 
 
 class Gate(NamedTuple):
-    """`is_shut` tells whether it holds a job back; `takers` which jobs have to end before it opens.
-    None: people open it, or a worker that comes."""
+    """A condition that can block a job. `is_shut` evaluates it, and `takers` finds the jobs that
+    must end before it opens. `takers` is None if only an operator or a new worker opens it."""
 
     is_shut: Callable[[Facts], bool]
     takers: Callable[[Takers], Iterable[Taken]] | None
@@ -63,7 +65,7 @@ def _limit(kind: str) -> Callable[[Takers], Iterable[Taken]]:
     return lambda takers: takers.of_limit(kind)
 
 
-# What an operator did comes first.
+# Pauses by an operator come first, so they are reported first.
 GATES: dict[str, Gate] = {
     "queue_paused": Gate(lambda facts: facts.is_queue_paused, None),
     "task_paused": Gate(lambda facts: facts.is_name_paused, None),
@@ -72,7 +74,7 @@ GATES: dict[str, Gate] = {
     "task_limit": Gate(lambda facts: facts.is_name_full, _limit("task")),
     "key_limit": Gate(lambda facts: facts.is_key_full, _limit("key")),
     "breaker_open": Gate(lambda facts: facts.is_broken, _limit("breaker")),
-    # Where no worker could ever take it, none is too full for it.
+    # If no worker serves the job at all, the reason is `no_worker` alone.
     "resources": Gate(
         lambda facts: not facts.is_room and facts.is_offered, lambda takers: takers.of_resources()
     ),
@@ -81,18 +83,21 @@ GATES: dict[str, Gate] = {
 
 
 def shut(facts: Facts) -> Iterator[str]:
-    """The names of the gates that hold the job."""
+    """Yield the names of the gates that block the job."""
     return (name for name, gate in GATES.items() if gate.is_shut(facts))
 
 
-@cache  # there are a few hundred different facts at most, and ten thousand queues are asked for
+@cache  # There are only a few hundred distinct facts, but there may be 10,000 queues to check.
 def may_start(facts: Facts) -> bool:
     return next(shut(facts), None) is None
 
 
 def taken(facts: Facts, takers: Takers) -> Iterator[Taken]:
-    """What jobs that wait for others keep from this one. Nothing where people have shut a gate:
-    they may open it, and everything may be different by then."""
+    """Yield the resources that waiting jobs keep from this job.
+
+    Yield nothing if a gate without holders, such as a pause, also blocks the job. Everything may be
+    different by the time that gate opens.
+    """
     gates = [GATES[name] for name in shut(facts)]
     for gate in gates if all(gate.takers is not None for gate in gates) else ():
         if gate.takers is not None:

@@ -1,8 +1,8 @@
-"""Which workers a key belongs to, nearest first: few keys move when a worker comes or goes.
+"""Maps keys to workers by multi-probe consistent hashing, so few keys move when workers change.
 
-Consistent hashing with several probes. Every worker stands at a few points of a ring, and a key
-looks at it from several others: the worker that comes soonest behind any of these is its home. So
-few points share keys out evenly, and nobody has to look at all workers.
+Each worker has a few points on a ring, and each key probes the ring at several positions. The
+worker that follows any probe most closely is the key's home. This spreads keys evenly with few
+points, and without a scan of all workers.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from struct import unpack
 
-POINTS = 4  # of a worker
-PROBES = 8  # of a key
+POINTS = 4  # per worker
+PROBES = 8  # per key
 ID_BITS = 64
 WHOLE = 1 << (64 + ID_BITS)
-KNOWN_MAX = 10_000  # keys that were asked for
+KNOWN_MAX = 10_000  # cached lookups
 
 
 class Ring:
-    """Of workers, by their ids, which stand in the low bits of their points."""
+    """A hash ring of workers. The low bits of each point hold the worker's id."""
 
     def __init__(self) -> None:
         self._points: list[int] = []
@@ -37,7 +37,7 @@ class Ring:
         self._known.clear()
 
     def near(self, key: str) -> list[tuple[int, int]]:
-        """How far some workers are from the key, with their ids; the nearest is first."""
+        """Return (distance, worker id) for each probe of the key, the nearest first."""
         found = self._known.get(key)
         if found is None:
             if len(self._known) >= KNOWN_MAX:

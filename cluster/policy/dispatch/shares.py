@@ -1,8 +1,8 @@
-"""Whose turn it is among those who share a queue: whoever had least of it, for their weight.
+"""Weighted fair sharing of a queue, by start-time fair queueing.
 
-Start-time fair queueing. Everybody has a virtual time, which moves on when a job of theirs starts,
-by how long such jobs run, divided by the weight. That is corrected when the job ends. So a burst
-pays at once, long jobs count for more than short ones, and nobody saves up by not asking.
+Each participant (`who`) has a virtual time, and the lowest goes next. Starting a job advances it by
+the expected run time divided by the weight, which is corrected when the job ends. So a burst is
+charged at once, long jobs cost more than short ones, and an idle participant saves up no credit.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple
 
-RUNS_MS_FIRST = 1_000.0  # until one has ended
-NEWEST_COUNTS = 0.2  # of a job's running time in what is expected of the next
+RUNS_MS_FIRST = 1_000.0  # the assumed run time until a first job has ended
+NEWEST_COUNTS = 0.2  # weight of the latest run time in the moving average
 SHARERS_KEPT_MIN = 10_000
 
 
@@ -23,32 +23,32 @@ class Charge(NamedTuple):
 
 
 class Shares:
-    """Of one queue. Times are virtual, in milliseconds of one slot."""
+    """The fair-share accounts of one queue. Times are virtual, in milliseconds of one slot."""
 
     def __init__(self) -> None:
         self._due_ms: dict[str, float] = {}
         self._runs_ms: dict[str, float] = {}
-        self._now_ms = 0.0  # the turn of who was served last
+        self._now_ms = 0.0  # the virtual time of the participant served last
         self._charged: dict[int, Charge] = {}  # by job
         self._kept_max = SHARERS_KEPT_MIN
         self.ages: dict[str, int] = {}  # by task name: since when its first job is due
 
     def join(self, who: str) -> None:
-        """Somebody has a job that waits: from now on they get their share."""
+        """Note that a participant has a waiting job. Its idle time earns no credit."""
         if self._due_ms.get(who, 0.0) < self._now_ms:
             self._due_ms[who] = self._now_ms
 
     def turn(self, who: str) -> int:
-        """The lowest comes first."""
+        """Return a participant's virtual time. The lowest is served first."""
         return int(self._due_ms.get(who, self._now_ms))
 
     def until(self, who: str, other_turn: int, weight: int) -> int:
-        """How many jobs may start until it is the other one's turn."""
+        """Return how many jobs a participant may start before its time passes `other_turn`."""
         ahead_ms = other_turn - self._due_ms.get(who, self._now_ms)
         return max(int(ahead_ms * weight / self._expected_ms(who)), 0) + 1
 
     def charge(self, who: str, job_ids: list[int], weight: int) -> None:
-        """These start."""
+        """Charge a participant for the expected run time of jobs that start."""
         each_ms = self._expected_ms(who)
         due_ms = self._due_ms.get(who, self._now_ms)
         self._now_ms = max(self._now_ms, due_ms)
@@ -59,11 +59,11 @@ class Shares:
 
     @property
     def awaits_ends(self) -> bool:
-        """Whether jobs have started that have not ended: never where nobody takes turns."""
+        """Whether any charged job has not ended yet. Always false without fair sharing."""
         return bool(self._charged)
 
     def ended(self, job_ids: Iterable[int], ran_ms: int) -> None:
-        """Each of these ran for so long; 0: they did not start after all."""
+        """Correct the charges of jobs that each ran for `ran_ms`. 0 means they never started."""
         charged = self._charged
         for charge, run in groupby([charged.pop(job_id, None) for job_id in job_ids]):
             if charge is None:
@@ -79,7 +79,8 @@ class Shares:
         return max(self._runs_ms.get(who, RUNS_MS_FIRST), 1.0)
 
     def _forget(self) -> None:
-        """Whoever is behind the others does not wait, and begins like a new one."""
+        """Drop the participants that lag behind the virtual time. They are idle, and rejoin as
+        new."""
         self._due_ms = {who: due for who, due in self._due_ms.items() if due >= self._now_ms}
         self._runs_ms = {who: ms for who, ms in self._runs_ms.items() if who in self._due_ms}
         self._kept_max = max(2 * len(self._due_ms), SHARERS_KEPT_MIN)

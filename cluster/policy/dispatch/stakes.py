@@ -1,8 +1,8 @@
-"""Which jobs go to workers that may be taken back at any time, where others are steady.
+"""Decides which jobs prefer preemptible (spot) workers and which prefer steady ones.
 
-A lost attempt has cost what it ran for. So short jobs take the preemptible workers, and leave the
-steady ones to those that have more at stake. That is a preference: nobody waits while a slot is
-free.
+A preempted attempt loses the time that it has run. So short jobs take the preemptible workers, and
+leave the steady ones to jobs with more to lose. This is only a preference: no job waits while a
+slot is free.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-SHORT_S = 120.0  # about the notice that clouds give: a job that is shorter ends within it
-URGENT = 3  # this priority and those above: high, critical
+SHORT_S = 120.0  # about the preemption notice of cloud providers; a shorter job ends within it
+URGENT = 3  # this priority and more urgent ones: high, critical
 RETRIES_FEW = 1
-PATIENCE_SHARE = 0.1  # of its run time a long job lets others go ahead of it
+PATIENCE_SHARE = 0.1  # the fraction of its run time for which a long job lets others go first
 PATIENCE_MS_MAX = 300_000
 
 
 class Stake(NamedTuple):
-    """`seconds` are what an attempt of the job usually takes, None: nobody knows."""
+    """What a job loses if it is preempted. `seconds` is its usual run time, or None if unknown."""
 
     seconds: float | None
     priority: int
     retries_left: int
     has_deadline: bool = False
-    others_wait: bool = False  # they begin after it
+    others_wait: bool = False  # other jobs depend on it
 
     @property
     def height(self) -> float:
-        """What is lost with an attempt, in seconds; infinite where it is more than time."""
+        """The cost of a lost attempt in seconds, or infinity if more than time is at risk."""
         if (
             self.priority <= URGENT
             or self.retries_left <= RETRIES_FEW
@@ -40,13 +40,13 @@ class Stake(NamedTuple):
 
 
 def prefers_preemptible(height: float) -> bool | None:
-    """None: any worker is as good."""
+    """Whether a job with this cost of preemption prefers a preemptible worker; None: either."""
     return None if height == SHORT_S else height < SHORT_S
 
 
 def patience_ms(seconds: float | None, priority: float) -> int:
-    """For so long a job lets those that are due later go ahead of it at preemptible workers, as a
-    steady one may soon be free."""
+    """Return how long a job lets later jobs go first on preemptible workers, because a steady
+    worker may soon be free."""
     if seconds is None or seconds <= SHORT_S or priority <= URGENT:
         return 0
     return round(min(seconds * PATIENCE_SHARE * 1000, PATIENCE_MS_MAX))

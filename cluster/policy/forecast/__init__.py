@@ -1,6 +1,7 @@
-"""What becomes of waiting work: a model of the cluster that runs forward in steps of time.
+"""A discrete-time simulation that predicts when waiting work will start and finish.
 
-It knows kinds of jobs instead of jobs, so a million of them cost no more than a thousand.
+`run` takes an `Outlook` (the input) and returns an `Answer`. The model tracks each `Kind` of job in
+bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 
 from .outlook import ENDLESS, Kind, Limit, Lot, Outlook, Part, Pool, Running, Share

@@ -1,5 +1,7 @@
-"""When the last of many jobs ends. Run times in a fixed order say it too early: in fact a long one
-may come late."""
+"""Estimates when the last of many jobs ends, from the distribution of their run times.
+
+Simulating run times in a fixed order would be too optimistic, because a long job may start late.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +11,20 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-TURNS = 24  # of the search, each of which halves what is not known
-TAIL = 4  # of the longest run times and the ones before say how much longer others may be
+TURNS = 24  # iterations of the binary search
+TAIL = 4  # The tail is extrapolated from this many of the longest run times, and those before them.
 GROWTH_MAX = 4.0
-MIDDLE = 0.57  # of the cases: there the mean is, and means of steps that follow each other add up
+MIDDLE = 0.57  # the quantile near the mean; means of consecutive steps add up
 NINE_OF_TEN = 0.9
-DEVIATIONS = 1.28  # standard ones, above which one of ten cases is
+DEVIATIONS = 1.28  # standard deviations to the 90th percentile
 
 
 class Begun(Struct):
-    """So many jobs that began `at`, and run times, sorted and each as likely as the others.
-    `varies`: the variance of all that such a job takes, with what is repeated, against the square
-    of its mean."""
+    """A number of jobs that started at time `at`, with sorted, equally likely run times.
+
+    `varies` is the variance of a job's total time, including retries, divided by its squared
+    mean.
+    """
 
     at: float
     jobs: int
@@ -29,7 +33,7 @@ class Begun(Struct):
 
 
 def last_end(begun: Sequence[Begun], part: float = MIDDLE) -> float:
-    """By then the last one has ended in this part of all cases."""
+    """Return the time by which all jobs have ended with probability `part`."""
     low = min(each.at + each.runs[0] for each in begun)
     high = max(each.at + 2 * each.runs[-1] + _Tail(each.runs).longest(each.jobs) for each in begun)
     for _ in range(TURNS):
@@ -43,8 +47,8 @@ def last_end(begun: Sequence[Begun], part: float = MIDDLE) -> float:
 
 
 def later(begun: Sequence[Begun]) -> float:
-    """In nine of ten cases the last one ends no more than so much after `last_end`. Jobs that had
-    to wait for others of these began earlier or later, too, as all run times add up."""
+    """Return how much later than `last_end` the 90th percentile is. This includes the uncertain
+    start of jobs that waited for the others, whose run times add up."""
     longest = last_end(begun, NINE_OF_TEN) - last_end(begun)
     jobs = sum(each.jobs for each in begun)
     squares = sum(each.varies * each.jobs for each in begun) / jobs**2
@@ -53,19 +57,19 @@ def later(begun: Sequence[Begun]) -> float:
 
 
 def varies(runs: Sequence[float], again: float) -> float:
-    """See `Begun`, if `again` of the attempts are repeated."""
+    """Compute `Begun.varies`, where `again` is the fraction of attempts that are retried."""
     mean = sum(runs) / len(runs)
     return (1 - again) * sum((run / mean - 1) ** 2 for run in runs) / len(runs) + again
 
 
 def twice(runs: Sequence[float]) -> list[float]:
-    """Of two attempts together, as many times as were given."""
+    """Return the distribution of the total time of two attempts, with as many samples as `runs`."""
     both = sorted(first + second for first in runs for second in runs)
     return both[len(runs) // 2 :: len(runs)]
 
 
 def _log_ended(runs: Sequence[float], after: float) -> float:
-    """The logarithm of the part of jobs that have ended after this time."""
+    """Return the logarithm of the fraction of jobs that have ended after this time."""
     count = len(runs)
     place = bisect_right(runs, after)
     if place == count:
@@ -78,21 +82,24 @@ def _log_ended(runs: Sequence[float], after: float) -> float:
 
 
 class _Tail:
-    """What is longer than all of these. Among the known ones a time is so much longer if a ninth of
-    the jobs takes it, and that difference grows, for many tasks, each time."""
+    """Extrapolates the distribution of run times beyond the longest sample.
+
+    Each step adds the time by which the samples grow when they become nine times rarer. For a heavy
+    tail, each step is longer than the one before.
+    """
 
     def __init__(self, runs: Sequence[float]) -> None:
         count = len(runs)
         back = min(TAIL, count - 1)
         self._last, self._rarer = runs[-1], math.log(2 * back + 1)
         self._step, self._growth = runs[-1] - runs[-1 - back], 1.0
-        before = ((2 * back + 1) ** 2 - 1) // 2  # as much more usual again
+        before = ((2 * back + 1) ** 2 - 1) // 2  # more common by the same factor
         if self._step and before < count:
             earlier = runs[-1 - back] - runs[-1 - before]
             self._growth = min(max(self._step / max(earlier, 1e-9), 1.0), GROWTH_MAX)
 
     def left(self, after: float) -> float:
-        """Which part of them takes longer than that."""
+        """Return the fraction of the tail that takes longer than `after`."""
         if not self._step:
             return 0.0
         steps, growth = (after - self._last) / self._step, self._growth
@@ -101,7 +108,7 @@ class _Tail:
         return math.exp(-steps * self._rarer)
 
     def longest(self, jobs: int) -> float:
-        """More than that is hardly ever added by so many."""
+        """Return a practical upper bound on the time that the tail adds for this many jobs."""
         if not self._step:
             return 0.0
         steps, growth = math.log(10 * (jobs + 1)) / self._rarer, self._growth

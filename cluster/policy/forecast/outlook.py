@@ -1,6 +1,6 @@
-"""What a forecast starts from. Everything refers to everything else by its number in a list.
+"""The input of a forecast. Its objects refer to each other by their index in the `Outlook` lists.
 
-Times are milliseconds from the moment at which the forecast begins; what is past is negative.
+Times are in milliseconds from the start of the forecast, and negative for the past.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ ENDLESS = math.inf
 
 
 class Pool(Struct, frozen=True):
-    """Workers that take the same jobs. `changes`: how many slots there are from when on."""
+    """Workers that take the same jobs. `changes` lists future slot counts as (time, slots)."""
 
     name: str
     slots: int
@@ -22,42 +22,44 @@ class Pool(Struct, frozen=True):
 
 
 class Limit(Struct, frozen=True):
-    """`jobs` may run at a time, and one may start every `interval_ms`, of which so much as
-    `tolerance_ms` may be owed. `gate` is its name among the gates of the dispatcher."""
+    """A concurrency or rate limit. `jobs` may run at once, and one may start every `interval_ms`,
+    with a burst allowance of `tolerance_ms`. `gate` names the dispatcher's gate for it."""
 
     gate: str
     jobs: float = ENDLESS
     interval_ms: float = 0.0
     tolerance_ms: float = 0.0
-    free_ms: float = 0.0  # until then starts are owed
+    free_ms: float = 0.0  # Earlier starts have used up the rate until then.
 
 
 class Share(Struct, frozen=True):
-    """Of a tenant or a queue that takes turns with others."""
+    """The weight of a tenant or queue in fair sharing."""
 
     weight: int = 1
 
 
 class Kind(Struct, frozen=True):
-    """Jobs that are alike for whoever decides what may start. `runs_ms` are run times, each as
-    likely as the others. `gate`: what keeps them from starting until somebody opens it. After
-    `again` of the attempts a job has to run once more, `pause_ms` later."""
+    """A class of jobs that the dispatcher treats identically.
+
+    `runs_ms` are equally likely run times. `gate`, if set, blocks the jobs for the whole forecast.
+    The fraction `again` of the attempts is retried after `pause_ms`.
+    """
 
     queue: str
     task: str
     priority: float
     runs_ms: tuple[float, ...]
     pools: tuple[int, ...] = ()
-    limits: tuple[tuple[int, int], ...] = ()  # with what a start costs there
+    limits: tuple[tuple[int, int], ...] = ()  # (limit, cost of one start)
     gate: str = ""
-    tenant: int = -1  # among the shares; -1: it takes no turns
+    tenant: int = -1  # index in `Outlook.shares`; -1: no fair sharing
     share: int = -1
     again: float = 0.0
     pause_ms: float = 0.0
 
 
 class Lot(Struct, frozen=True):
-    """So many jobs of a kind that are due at one time."""
+    """A number of jobs of one kind that become due at the same time."""
 
     kind: int
     jobs: int
@@ -66,8 +68,8 @@ class Lot(Struct, frozen=True):
 
 
 class Running(Struct, frozen=True):
-    """Jobs that run now, for so long already and so much longer. `pool` -1: their worker is no
-    longer there."""
+    """Jobs that have run for `ran_ms` and need another `left_ms`. `pool` is -1 if their worker is
+    gone."""
 
     kind: int
     pool: int
@@ -78,21 +80,23 @@ class Running(Struct, frozen=True):
 
 
 class Part(Struct):
-    """Jobs whose common end matters: the run of a schedule, or a step of a workflow. Its own `lots`
-    are due when all of `after` have ended, and not before `due_ms`. `jobs` counts those that are
-    waiting or running by now. What follows one that `is_prompt` begins in the same step of the
-    model, else a few short ones in a row would take minutes."""
+    """A group of jobs whose overall end is forecast: a run of a schedule, or a step of a workflow.
+
+    Its `lots` become due when all parts in `after` have ended, and not before `due_ms`. `jobs`
+    counts its jobs that already wait or run. If `is_prompt` is true, dependent parts start in the
+    same simulation step. Otherwise a chain of short parts would seem to take minutes.
+    """
 
     after: tuple[int, ...] = ()
-    lots: tuple[tuple[int, int], ...] = ()  # kind and number
+    lots: tuple[tuple[int, int], ...] = ()  # (kind, number of jobs)
     due_ms: float = 0.0
-    lasts_ms: float = 0.0  # of a part that waits for nothing but time
+    lasts_ms: float = 0.0  # the duration of a part that only waits
     jobs: int = 0
     is_prompt: bool = False
 
 
 class Outlook(Struct):
-    """`horizon_ms` is how far the forecast goes."""
+    """The complete input of a forecast, which covers the next `horizon_ms`."""
 
     horizon_ms: float
     kinds: list[Kind]

@@ -1,4 +1,4 @@
-"""What jobs take while they run, and how often some of it is free."""
+"""Models capacity in a forecast: the slots of a pool, or the room under a limit."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections import Counter
 from .outlook import ENDLESS, Limit
 
 TINY = 1e-9
-NEWS_PART = 0.2  # of a pace is that of the last step
-URGENT_MAX = 0.9  # of the slots that become free: beyond it nobody can tell
-URGENT_POWER = 1.3  # fits single jobs that were simulated, whether they came evenly or in bursts
+NEWS_PART = 0.2  # weight of the latest step in the moving average of starts
+URGENT_MAX = 0.9  # cap on the fraction of freed slots that more urgent jobs take
+URGENT_POWER = 1.3  # fitted to simulations of single jobs, with even and bursty arrivals
 
 
 class Places:
-    """Slots of a pool, or places under a limit. `changes` says how many more are free in a step."""
+    """The capacity of one pool or limit. `changes` is the change of free capacity in each step."""
 
     __slots__ = (
         "begun", "changes", "free", "gate", "interval", "next_start", "pace", "paces", "tolerance"
@@ -24,10 +24,11 @@ class Places:
         self.changes = [0.0] * (steps + 1)
         self.gate = ""
         self.interval = self.tolerance = self.next_start = 0.0
-        # By priority and kind, how many jobs began in this step, and do in a usual one.
+        # By priority and kind: the starts in this step (`begun`), and their moving average
+        # (`pace`).
         self.begun: Counter[tuple[float, int]] = Counter()
         self.pace: dict[tuple[float, int], float] = {}  # empty while some slots are free
-        self.paces: dict[float, float] = {}  # its sums by priority: there may be hundreds of kinds
+        self.paces: dict[float, float] = {}  # `pace` summed by priority, as a cache
 
     @classmethod
     def of(cls, limit: Limit, steps: int, step_ms: float) -> Places:
@@ -38,13 +39,13 @@ class Places:
         return found
 
     def _each(self, cost: int, late: float) -> float:
-        """The time between two starts. One that is late is made up for only as far as starts may be
-        owed."""
+        """Return the time between two starts. A late start is made up only within the burst
+        allowance."""
         interval = self.interval * cost
         return interval + max(late - max(self.tolerance - interval, 0.0), 0.0)
 
     def starts(self, step: int, cost: int, late: float) -> float:
-        """How many jobs its rate lets start in this step, if each is so late."""
+        """Return how many jobs the rate allows in this step, if each starts `late`."""
         if not self.interval or not cost:
             return ENDLESS
         left = step + 1 + self.tolerance - max(self.next_start, step)
@@ -55,7 +56,7 @@ class Places:
             self.next_start = max(self.next_start, step) + self._each(cost, late) * jobs
 
     def count(self) -> None:
-        """A step is over. What began in it tells how often a slot is free while all are taken."""
+        """End a step. While all slots are busy, its starts measure how often a slot frees up."""
         self.paces = {}
         if self.free > TINY:
             self.pace = {}
@@ -68,8 +69,10 @@ class Places:
         self.begun.clear()
 
     def wait(self, line: tuple[float, int]) -> float:
-        """How long a job waits for a slot, on average, if the next one is its own but for those
-        that are more urgent. Slots of its own kind are taken again before its rate opens."""
+        """Return the mean wait for a slot of a job that only more urgent jobs can overtake.
+
+        Slots that its own kind frees do not count, because they are taken before its rate opens.
+        """
         pace = sum(self.paces.values()) - self.pace.get(line, 0.0)
         if pace <= 0:
             return 0.0

@@ -1,9 +1,9 @@
-"""Runs an outlook forward, step by step.
+"""The simulation loop of a forecast, which advances an `Outlook` in fixed time steps.
 
-A step is a thousandth of the time, and may see many short jobs come and go, or a small part of a
-long one. So slots are counted in parts: a job that takes a step and a half occupies one slot, then
-half of one. What a step leaves over of a slot is credited to whoever could have used it, therefore
-nothing is lost by rounding.
+A step is about a thousandth of the horizon, and may contain many short jobs or a small part of a
+long one. So slots are fractional: a job that takes a step and a half occupies one slot, then half
+of one. An unused fraction is credited to the kind that could have used it, so rounding loses
+nothing.
 """
 
 from __future__ import annotations
@@ -20,27 +20,30 @@ from .outlook import ENDLESS, Kind, Outlook, Part, Running
 from .places import TINY, Places
 
 STEPS_MAX, STEPS_MIN = 1_440, 240
-LOOKS_MAX = 250_000  # at the first jobs of kinds, which is a second or two
-SAMPLES = 96  # of what waits
-TURN_PART = 8  # of the free slots, for whoever takes turns
+WORK_MAX = 250_000  # budget for steps times kinds, which takes a second or two
+SAMPLES = 96  # samples of each queue's backlog
+TURN_PART = 8  # With fair sharing, one turn takes at most 1/TURN_PART of the free slots.
 
 
 class QueueCourse(Struct):
-    """What becomes of a queue. `waits` has what waited at each of SAMPLES moments, and at the end.
-    `empty_ms`: when it is first empty, or if it was so at the beginning, empty again."""
+    """The forecast for one queue. `waits` is its backlog at SAMPLES times and at the end.
+
+    `empty_ms` is when the queue is first empty or, if it started empty, when it is empty again.
+    """
 
     waiting: int = 0
-    began: int = 0  # so many waited at the beginning
+    began: int = 0  # the initial backlog
     empty_ms: float | None = None
     most: int = 0
     most_ms: float = 0.0
     waits: list[int] = []
-    held: Counter[str] = Counter()  # steps in which a gate held its first job, by gate
+    held: Counter[str] = Counter()  # by gate: steps in which it blocked the first job
 
 
 class Answer(Struct):
-    """`ended_ms` of each part, None: later than the forecast goes. In nine of ten cases it ends no
-    more than `later_ms` after that, as far as the run times of its own jobs decide it."""
+    """The result of a forecast. `ended_ms` is the end of each part, or None if it is beyond the
+    horizon. With 90% probability a part ends at most `later_ms` after that, as far as the run times
+    of its own jobs decide."""
 
     queues: dict[str, QueueCourse]
     ended_ms: list[float | None]
@@ -48,7 +51,7 @@ class Answer(Struct):
 
 
 class _Turn:
-    """How much a tenant or a queue has had, for its weight. Who takes no turns never had any."""
+    """The weighted usage of a tenant or queue in fair sharing. It stays 0 for `NO_TURN`."""
 
     __slots__ = ("had", "part")
 
@@ -60,7 +63,7 @@ NO_TURN = _Turn(ENDLESS)
 
 
 class _Line:
-    """The jobs of a kind that wait."""
+    """The simulated queue of the waiting jobs of one kind."""
 
     __slots__ = (
         "again", "at", "credit", "first", "kind", "limits", "lots", "number", "pause", "pools",
@@ -72,14 +75,14 @@ class _Line:
         self.runs = [max(run_ms / step_ms, TINY) for run_ms in kind.runs_ms]
         self.sorted_runs = sorted(self.runs)
         self.varies = varies(self.runs, kind.again)
-        self.runs_twice: list[float] = []  # made when the first job of a part is repeated
-        # What a job takes of a slot in its first step.
+        self.runs_twice: list[float] = []  # computed when a job of a part is first retried
+        # The mean fraction of a slot that a job uses in its first step.
         self.first = sum(min(run, 1.0) for run in self.runs) / len(self.runs)
-        self.at = 0  # the run time that is next
+        self.at = 0  # index of the next run time
         self.credit = 0.0
-        self.again = kind.again  # still to be repeated; so a job alone has as many as usual
+        self.again = kind.again  # fractional retries carried over to later attempts
         self.pause = kind.pause_ms / step_ms
-        # Due, jobs, part, and for how long those that are repeated ran before.
+        # Each lot is [due time, jobs, part, run time of the previous attempt].
         self.lots: deque[list[float]] = deque()
         self.limits: list[tuple[Places, int]] = []
         self.pools: list[Places] = []
@@ -87,7 +90,7 @@ class _Line:
         self.tenant = self.share = NO_TURN
 
     def draw(self, jobs: int) -> list[tuple[float, int]]:
-        """Run times of so many jobs."""
+        """Return (run time, count) pairs for this many jobs, cycling through the samples."""
         runs, count = self.runs, len(self.runs)
         each, rest = divmod(jobs, count)
         found = [(run, each) for run in runs] if each else []
@@ -97,20 +100,21 @@ class _Line:
         return found
 
     def begun(self, at: float, jobs: int, ran: float) -> Begun:
-        """What is known of when they end. Any of them could have failed, so of those that did both
-        run times are uncertain."""
+        """Return the end distribution of jobs that start at `at`. Any job could have been the one
+        to fail, so for retried jobs both run times count as uncertain."""
         if not ran:
             return Begun(at, jobs, self.sorted_runs, self.varies)
         self.runs_twice = self.runs_twice or twice(self.sorted_runs)
         return Begun(at - ran, jobs, self.runs_twice, self.varies)
 
     def at_work(self, ran: float, left: float) -> Begun:
-        """The same for those that have run for so long by now; nobody is counted yet."""
+        """Return the end distribution of jobs that have already run for `ran`, with a count of
+        0."""
         longer = [run - ran for run in self.sorted_runs if run > ran > 0]
         return Begun(0.0, 0, longer or [left], self.varies)
 
     def repeated(self, attempts: int) -> int:
-        """How many of so many attempts have to be repeated."""
+        """Return how many of these attempts are retried."""
         self.again += attempts * self.kind.again
         found = int(self.again + TINY)
         self.again -= found
@@ -118,14 +122,14 @@ class _Line:
 
 
 def run(outlook: Outlook, more_slots: dict[int, int] | None = None) -> Answer:
-    """What becomes of everything, with so many slots more (or fewer) in these pools."""
-    return _Course(outlook, more_slots or {}).run()
+    """Run a forecast. `more_slots` adds slots to pools, by index, and may be negative."""
+    return _Simulation(outlook, more_slots or {}).run()
 
 
-class _Course:
+class _Simulation:
     def __init__(self, outlook: Outlook, more_slots: dict[int, int]) -> None:
         self._outlook = outlook
-        self._steps = max(min(LOOKS_MAX // (len(outlook.kinds) + 1), STEPS_MAX), STEPS_MIN)
+        self._steps = max(min(WORK_MAX // (len(outlook.kinds) + 1), STEPS_MAX), STEPS_MIN)
         self._step_ms = outlook.horizon_ms / self._steps
         self._queues: dict[str, QueueCourse] = {}
         steps, step_ms = self._steps, self._step_ms
@@ -143,19 +147,19 @@ class _Course:
         self._is_rated = any(limit.interval for limit in self._limits)
         self._shares = [_Turn(each.weight) for each in outlook.shares]
         self._lines = [self._line(kind, place) for place, kind in enumerate(outlook.kinds)]
-        self._waiting: set[int] = set()  # lines
+        self._waiting: set[int] = set()  # indexes of the kinds with waiting jobs
         self._coming: list[list[tuple[float, int, int, int, float]]] = [[] for _ in range(steps)]
-        self._ends: list[list[int]] = [[] for _ in range(steps + 1)]  # parts
-        # Jobs of each part that have not begun for the last time.
+        self._ends: list[list[int]] = [[] for _ in range(steps + 1)]  # parts by end step
+        # The jobs of each part that have not started their final attempt.
         self._left = [each.jobs + sum(jobs for _, jobs in each.lots) for each in outlook.parts]
         self._after = [len(each.after) for each in outlook.parts]
         self._then: dict[int, list[int]] = {}
         self._last = [0.0] * len(outlook.parts)
-        self._least = [0.0] * len(outlook.parts)  # by the slots that there are
+        self._least = [0.0] * len(outlook.parts)  # earliest end that the slots allow
         self._ended: list[float | None] = [None] * len(outlook.parts)
         self._later = [0.0] * len(outlook.parts)
-        self._begun: dict[int, list[Begun]] = {}  # jobs of parts
-        self._at_work: dict[tuple[int, int, int], Begun] = {}  # by part, kind and when they began
+        self._begun: dict[int, list[Begun]] = {}  # started jobs, by part
+        self._at_work: dict[tuple[int, int, int], Begun] = {}  # by part, kind and start time
 
     def _line(self, kind: Kind, number: int) -> _Line:
         line = _Line(kind, number, self._step_ms)
@@ -172,7 +176,7 @@ class _Course:
         for number, part in enumerate(outlook.parts):
             for before in part.after:
                 self._then.setdefault(before, []).append(number)
-            if not part.after:  # before those that run end, as one without jobs is over at once
+            if not part.after:  # Do this first, because a part without jobs left would end at once.
                 self._begin(number, part, 0)
         for each in outlook.running:
             self._go_on(each)
@@ -235,8 +239,8 @@ class _Course:
                 queue.empty_ms = at_ms
 
     def _admit(self, step: int) -> list[QueueCourse]:
-        """Parts end and jobs become due. Returns the queues in which some wait."""
-        for part in self._ends[step]:  # it grows meanwhile
+        """Close the parts that end and enqueue the due jobs. Return the queues with a backlog."""
+        for part in self._ends[step]:  # The list grows during the loop.
             self._close(part, step)
         for due, kind, jobs, part, ran in sorted(self._coming[step]):
             line = self._lines[kind]
@@ -247,7 +251,7 @@ class _Course:
         return [self._lines[number].queue for number in self._waiting]
 
     def _start_jobs(self, step: int) -> None:
-        """In the order of the dispatcher: whose turn it is, then the most urgent, then by age."""
+        """Start jobs in the dispatcher's order: tenant's turn, priority, queue's turn, then age."""
         lines = self._lines
         heap = [self._place(lines[number]) for number in self._waiting if not self._shut(number)]
         heapify(heap)
@@ -274,7 +278,7 @@ class _Course:
         return line.tenant.had, priority, line.share.had, due, line.number
 
     def _start_first(self, line: _Line, step: int) -> bool:
-        """Starts what may start of the first lot; False: nothing more does in this step."""
+        """Start jobs from a kind's first lot. Return False if no more can start in this step."""
         lot = line.lots[0]
         jobs, room, gate = int(lot[1]), ENDLESS, ""
         late = self._late(line) if self._is_rated else 0.0
@@ -308,29 +312,29 @@ class _Course:
             pool.begun[line.kind.priority, line.number] += jobs
             for limit, cost in line.limits:
                 limit.start(step, jobs, cost, late)
-            self._book(line, places, jobs, step)
+            self._record_starts(line, places, jobs, step)
         return True
 
     @staticmethod
     def _late(line: _Line) -> float:
-        """How long a job waits for a slot when its rate lets it start."""
+        """Return how long a job waits for a slot once its rate limit lets it start."""
         own = line.kind.priority, line.number
         return min((each.wait(own) for each in line.pools), default=0.0)
 
-    def _book(self, line: _Line, places: list[Places], jobs: int, step: int) -> None:
+    def _record_starts(self, line: _Line, places: list[Places], jobs: int, step: int) -> None:
         lot = line.lots[0]
         part, worked = int(lot[2]), 0.0
         for lasts, count in line.draw(jobs):
             worked += lasts * count
             if lasts > 1:
                 self._occupy(places, step + 1, lasts - 1, count, count)
-            # One that has just become due has found its slot then.
+            # A job that has just become due starts at its due time.
             begun = lot[0] if lot[0] > step - 1 else step
             ended = self._end_attempts(line, part, count, begun, lasts, step)
             if part >= 0 and ended:
                 ends, others = line.begun(begun, ended, lot[3]), self._begun.setdefault(part, [])
                 if others and others[-1].at == ends.at and others[-1].runs is ends.runs:
-                    others[-1].jobs += ended  # the search for the last end looks at each of them
+                    others[-1].jobs += ended  # Merging speeds up `last_end`.
                 else:
                     others.append(ends)
                 self._end(part, ended, begun + lasts, step)
@@ -342,7 +346,8 @@ class _Course:
             line.lots.popleft()
 
     def _occupy(self, places: list[Places], step: int, lasts: float, jobs: int, taken: int) -> None:
-        """So many jobs keep their places from this step on. `taken` are still to be taken then."""
+        """Schedule the release of capacity that jobs hold for `lasts` steps from `step` on. `taken`
+        is the capacity that still has to be deducted at `step`."""
         whole = int(lasts)
         first, second = min(step + whole, self._steps), min(step + whole + 1, self._steps)
         part = lasts - whole
@@ -355,7 +360,7 @@ class _Course:
     def _end_attempts(
         self, line: _Line, part: int, jobs: int, at: float, lasts: float, step: int
     ) -> int:
-        """So many last so long; some of the jobs wait once more. Returns how many do not."""
+        """Schedule the retries among these attempts, and return how many attempts are final."""
         if again := line.repeated(jobs) if line.kind.again else 0:
             due = max(at + lasts + line.pause, step + 1)
             if due < self._steps:
@@ -365,8 +370,11 @@ class _Course:
     # -- parts -----------------------------------------------------------------------------------
 
     def _end(self, part: int, jobs: int, at: float, step: int) -> None:
-        """So many jobs of a part end then. Once all have begun its end is known, which decides when
-        others begin: not by what they have drawn, as any of them may run for longest."""
+        """Record that jobs of a part end at `at`. Once all have started, schedule the part's end.
+
+        That end comes from the distribution and not from the drawn run times, because any of the
+        jobs may run longest.
+        """
         if part < 0:
             return
         self._left[part] -= jobs
@@ -382,7 +390,7 @@ class _Course:
             self._ends[max(int(last), step) + delay].append(part)
 
     def _need(self, part: int, kind: int, jobs: int, due: float) -> None:
-        """So many jobs take their time in all slots, though a step lets them begin together."""
+        """Bound a part's end by its total work over all slots, since a step starts jobs at once."""
         if part >= 0 and self._outlook.parts[part].is_prompt:
             line = self._lines[kind]
             slots = sum(self._slots[each] for each in line.kind.pools)
@@ -391,7 +399,7 @@ class _Course:
                 self._least[part] = max(self._least[part], due + lasts)
 
     def _close(self, number: int, step: int) -> None:
-        """All jobs of a part have ended; others begin."""
+        """End a part, and begin the parts that waited only for it."""
         self._ended[number] = self._last[number] * self._step_ms
         for follower in self._then.get(number, ()):
             self._after[follower] -= 1
@@ -401,7 +409,7 @@ class _Course:
                 self._begin(follower, self._outlook.parts[follower], step)
 
     def _begin(self, number: int, part: Part, step: int) -> None:
-        """Its jobs are due, and its time begins."""
+        """Make a part's jobs due, or start its waiting time if it has no jobs."""
         due = max(part.due_ms / self._step_ms, self._last[number], 0.0)
         for kind, jobs in part.lots:
             self._need(number, kind, jobs, due)

@@ -1,7 +1,10 @@
-"""When schedules fire: cron, intervals and dates through zones, clock changes and calendars.
+"""Computes when schedules fire, from cron expressions, intervals, dates, time zones and calendars.
 
-Pure: the time is an argument, and whoever asks commits the answer to the log, so that releases of
-tzdata and croniter never have to agree. A plan is checked once (`check`), then walked.
+`check` validates a `Plan` once, and `walk` then yields its `Occurrence`s. Internally, triggers
+yield `Hit`s (candidate instants), which pass through holidays, windows and blackouts.
+
+The functions are pure and take the time as an argument. The leader commits their results to the
+log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
 from cluster.policy.timing.calendars import Calendars

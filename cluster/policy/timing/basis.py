@@ -1,4 +1,4 @@
-"""What plans rest on, as text that the log can carry: releases, and versions of calendars."""
+"""Tracks the library and calendar versions that fire times depend on, to know when to replan."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ CALENDARS = "; calendars "
 
 
 class Basis(NamedTuple):
-    """Releases by package, versions by calendar."""
+    """The versions with which fire times were computed, by package and by calendar."""
 
     releases: dict[str, str]
     calendars: dict[str, str]
 
     @classmethod
     def of(cls, releases: str, calendars: Mapping[str, int]) -> Basis:
-        """`releases` as `RELEASES` says them: "tzdata 2026.2, croniter 7.0.0"."""
+        """Build a basis. `releases` looks like `RELEASES`: "tzdata 2026.2, croniter 7.0.0"."""
         return cls(
             _pairs(releases.split(", "), " "),
             {name: str(version) for name, version in calendars.items()},
@@ -27,7 +27,7 @@ class Basis(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> Basis:
-        """The inverse of `text`; an empty text knows nothing."""
+        """Parse the format of `text`. An empty string gives an empty basis."""
         releases, _, calendars = text.partition(CALENDARS)
         versions = _pairs(calendars.split(), ":")
         return cls(
@@ -50,7 +50,7 @@ def _pairs(items: list[str], separator: str) -> dict[str, str]:
 
 
 class Change(NamedTuple):
-    """What differs between two bases."""
+    """The difference between two `Basis` values."""
 
     tzdata: bool
     cron: bool
@@ -73,7 +73,7 @@ class Change(NamedTuple):
         return bool(self.tzdata or self.cron or self.calendars)
 
     def concerns(self, plan: Plan) -> bool:
-        """Whether the plan may name other instants than before."""
+        """Whether this change may move the plan's occurrences."""
         sources = (*plan.triggers, *plan.unless)
         return (
             (self.tzdata and plan.timezone != "UTC")

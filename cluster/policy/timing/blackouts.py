@@ -1,4 +1,4 @@
-"""Blackouts: stretches of time in which nothing is launched, whatever the triggers say."""
+"""Blackouts: periods in which a schedule launches nothing, whatever its triggers say."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from quorate.wire.parsing.timing.zones import Zone, local_text
 
 
 def outside_blackouts(plan: Plan, moment: Zone, hits: Hits) -> Hits:
-    """The hits with those inside a blackout taken out."""
+    """Wrap a source of hits so that hits inside a blackout are marked as omitted."""
     if not plan.blackouts and not plan.blackout_windows:
         return hits
     return lambda after_ms: _filtered(plan, moment, hits(after_ms))
 
 
 def blackout_end_ms(plan: Plan, at_ms: int) -> int:
-    """The end of the span that holds this instant; 0 outside of all."""
+    """Return the end of the blackout span that contains this instant, or 0."""
     at = bisect_right(plan.blackouts, at_ms, key=lambda span: span.from_ms)
     return plan.blackouts[at - 1].until_ms if at and at_ms < plan.blackouts[at - 1].until_ms else 0
 

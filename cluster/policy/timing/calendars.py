@@ -1,8 +1,8 @@
-"""Holidays: occurrences on them are dropped, or moved to the working day before or after.
+"""Holidays: occurrences on them are skipped, or moved to the previous or next working day.
 
-A moved occurrence keeps its local time of day; Saturdays and Sundays are no working days, but what
-is planned on one stays there. Works in groups of days: a working day and the days up to the next
-one, so groups follow each other without a gap and any of them can be the first.
+A moved occurrence keeps its local time of day. Saturdays and Sundays are not working days, but an
+occurrence on one stays there unless it is a holiday. Days are processed in groups of one working
+day and its adjacent days off. The groups have no gaps, so a walk can start at any of them.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ DAYS_MOVED_MAX = 366
 
 
 class Group(Struct, frozen=True):
-    """The days [first, last], of which `target` is the only working day; None: there is none.
+    """The days [first, last], of which `target` is the only working day (None: there is none).
 
-    Holidays among them run on the target; what is planned on a free weekend stays there."""
+    Occurrences on holidays move to the target. Those on an ordinary weekend stay.
+    """
 
     first: int
     last: int
@@ -35,7 +36,7 @@ class Group(Struct, frozen=True):
 
 
 def named_days(plan: Plan, calendars: Calendars) -> frozenset[int]:
-    """The holidays of all calendars of a plan; `check` has made sure that they are there."""
+    """Return the holidays of all calendars of a plan. `check` has verified that they exist."""
     if not plan.calendars:
         return frozenset()
     return _union(tuple(calendars.get(name, frozenset()) for name in plan.calendars))
@@ -43,12 +44,12 @@ def named_days(plan: Plan, calendars: Calendars) -> frozenset[int]:
 
 @lru_cache(maxsize=256)
 def _union(calendars: tuple[frozenset[int], ...]) -> frozenset[int]:
-    """Remembered, so that the same set is handed out and its hash is computed once."""
+    """Join calendars. The cache returns the same set each time, so its hash is computed once."""
     return frozenset().union(*calendars)
 
 
 def observed(plan: Plan, moment: Zone, holidays: frozenset[int], hits: Hits) -> Hits:
-    """The hits as the plan's holidays leave them."""
+    """Wrap a source of hits with the plan's holiday rule."""
     if plan.on_holiday == "run" or not holidays:
         return hits
     if plan.on_holiday == "skip":
@@ -68,7 +69,7 @@ def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
 
 
 def _working_day(day: int, holidays: frozenset[int], step: int) -> int | None:
-    """The first day from `day` on, in steps, that is no holiday and in no weekend."""
+    """Return the first working day from `day` on in the direction `step`, or None."""
     for moved in range(DAYS_MOVED_MAX + 1):
         at = day + step * moved
         if at not in holidays and weekday(at) < SATURDAY:
@@ -112,7 +113,8 @@ def _moving(
 def _moved(
     moment: Zone, hits: Hits, source: int, target: int | None, after_ms: int
 ) -> Iterator[Hit]:
-    """The hits of one day, on the day on which they run; those up to `after_ms` may be left out."""
+    """Yield the hits of day `source`, moved to day `target`. Hits up to `after_ms` may be
+    missing."""
     days = 0 if target is None else target - source
     skipped_s = moment.instant_s(moment.local_s(after_ms // 1000) - days * DAY_S)
     end_ms = _start_ms(moment, source + 1)

@@ -1,8 +1,8 @@
-"""What becomes of occurrences that are due: launched, made up for, or recorded as missed.
+"""Decides whether each due occurrence is launched on time, caught up late, or recorded as missed.
 
-After an outage nothing floods: what is late is bounded by the plan, everything else is recorded
-with a reason and counted. A month of missed minutes takes its time to count, so the work comes in
-steps: `decide` is a generator, and whoever drives it lets others run between two steps.
+The plan limits the catch-up, so an outage causes no flood of runs. All other occurrences are
+counted and recorded with a reason. Counting a month of missed minutes is slow, so `decide` is a
+generator, and its caller lets other tasks run between two steps.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from cluster.policy.timing.walk import (
 )
 
 ON_TIME_MS = 60_000  # a failover is not a missed run
-COUNTED_MAX = 100_000  # steps; of what lies beyond it is only said that it was there
-INTERVALS_MIN = 1_000  # below this many, an interval is stepped through like anything else
+COUNTED_MAX = 100_000  # Occurrences beyond this number are recorded as uncounted.
+INTERVALS_MIN = 1_000  # Fewer missed intervals than this are counted one by one.
 PROBE_MS = 2 * ON_TIME_MS
 
 TOO_OLD, CATCHUP_SKIP, MERGED, BOUND = "too_old", "catchup_skip", "merged", "bound"
@@ -39,7 +39,8 @@ DROPPED = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
 
 
 class Decision(NamedTuple):
-    """Nominal times to launch, on time and late, both ascending; what is missed; what is next."""
+    """The nominal times to launch on time and late, both ascending, with the missed occurrences and
+    the next occurrence."""
 
     launches: list[int]
     late: list[int]
@@ -56,16 +57,18 @@ def decide(
     accounted_ms: int = 0,
     counted_max: int = COUNTED_MAX,
 ) -> Generator[None, None, Decision]:
-    """Everything due by `now_ms`, from the occurrence `due` (nominal, fire) on.
+    """Decide about all occurrences from `due` (nominal time, fire time) up to `now_ms`.
 
-    What the plan omits between `accounted_ms` and the newest due occurrence is recorded, too;
-    0: nothing is known of the time before `due`. Yields between steps, returns the decision."""
+    Instants that the plan omits between `accounted_ms` and the newest due occurrence are recorded
+    too. With `accounted_ms` 0, the time before `due` is ignored. Yields between steps, and returns
+    the decision.
+    """
     if not may_omit(plan) and due[1] >= now_ms - ON_TIME_MS:
-        # Nearly always so, and cheap: schedules of one expression share the answer.
+        # The common case, which is cheap: schedules with the same expression share a cached result.
         following = next_occurrence(plan, schedule_id, due[0], calendars)
         if following is None or following.fire_ms > now_ms:
             return Decision([due[0]], [], [], following)
-    case = _Case(plan, schedule_id, now_ms, calendars, counted_max)
+    case = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
     if accounted_ms and may_omit(plan):
         yield from case.omitted_between(accounted_ms, due[0])
     case.occurs(*due)
@@ -82,23 +85,25 @@ def passed(
     calendars: Calendars,
     counted_max: int = COUNTED_MAX,
 ) -> Generator[None, None, Decision]:
-    """Everything up to `now_ms` is over, for the schedule was paused: nothing is launched, all of
-    it is recorded, and the next occurrence comes after now. Yields as `decide`."""
-    case = _Case(plan, schedule_id, now_ms, calendars, counted_max)
+    """Record all occurrences up to `now_ms` as missed during a pause, and find the next one.
+
+    Nothing is launched. Yields between steps, like `decide`.
+    """
+    case = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
     case.pause()
     following = yield from case.walk_on(accounted_ms)
     return Decision([], [], case.records.all(), following)
 
 
 def is_interval(plan: Plan) -> bool:
-    """One interval and nothing that moves or omits any of it: it can be counted by dividing."""
+    """Whether the plan is a plain interval, whose occurrences can be counted by division."""
     plain = not (may_omit(plan) or plan.windows or plan.calendars)
     return plain and len(plan.triggers) == 1 and plan.triggers[0].every_ms > 0
 
 
-class _Case:
-    """One decision in the making. Late occurrences wait, oldest first, with what was omitted among
-    them, until as many newer ones are known as the plan wants to make up for."""
+class _DecisionBuilder:
+    """Accumulates one `Decision`. Late occurrences are queued, oldest first and with the omitted
+    instants between them, until enough newer ones displace them under the catch-up limit."""
 
     def __init__(
         self, plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars, counted_max: int
@@ -119,14 +124,14 @@ class _Case:
         self._waiting_runs = 0
 
     def pause(self) -> None:
-        """Nothing is on time, nothing is made up for and nothing is too old."""
+        """Treat every occurrence as missed because of a pause."""
         self._kept, self._dropped, self._oldest_ms = 0, PAUSED, 0
         self._on_time_ms = self._now_ms + 1
 
-    # -- booking ---------------------------------------------------------------------------------
+    # -- recording -------------------------------------------------------------------------------
 
     def occurs(self, nominal_ms: int, fire_ms: int) -> None:
-        """The next occurrence that is due."""
+        """Classify the next due occurrence as on time, too old, or a candidate for catch-up."""
         if fire_ms >= self._on_time_ms:
             self._flush(0 if self._plan.catchup == "one" else self._kept)
             self.launches.append(nominal_ms)
@@ -138,7 +143,7 @@ class _Case:
             self._shed(self._kept)
 
     def settle(self) -> None:
-        """Nothing more is due."""
+        """Finish the decision after the last due occurrence."""
         self._flush(self._kept)
 
     def _omit(self, row: Row) -> None:
@@ -152,7 +157,7 @@ class _Case:
             self._omit(row)
 
     def _flush(self, kept: int) -> None:
-        """The newest `kept` of those that wait are made up for."""
+        """Mark the newest `kept` queued occurrences for catch-up, and record the rest."""
         self._shed(kept)
         for row in self._waiting:
             if row[0]:
@@ -163,7 +168,7 @@ class _Case:
         self._waiting_runs = 0
 
     def _shed(self, kept: int) -> None:
-        """Give up the oldest until `kept` wait; what was omitted before those is recorded."""
+        """Record the oldest queued occurrences as missed, until only `kept` remain."""
         waiting = self._waiting
         while waiting and (self._waiting_runs > kept or waiting[0][0]):
             reason, *where = waiting.popleft()
@@ -173,7 +178,7 @@ class _Case:
     # -- walking ---------------------------------------------------------------------------------
 
     def omitted_between(self, after_ms: int, before_ms: int) -> Steps:
-        """Books what the plan takes out between two moments."""
+        """Record the instants that the plan omits between two times."""
         coming = walk_in_steps(self._plan, self._id, after_ms, self._calendars)
         for steps, what in enumerate(coming):
             if what is None:
@@ -189,7 +194,7 @@ class _Case:
             yield
 
     def walk_on(self, after_ms: int) -> Generator[None, None, Occurrence | None]:
-        """Books what is due after `after_ms`, and returns the first that is not."""
+        """Process the due occurrences after `after_ms`, and return the first that is not due."""
         if is_interval(self._plan):
             after_ms = self._divide(after_ms)
         steps, ahead = 0, Records()  # omitted, but perhaps in the future
@@ -209,7 +214,7 @@ class _Case:
                     self.occurs(what.nominal_ms, what.fire_ms)
                 steps += what.nominal_ms <= self._now_ms
                 if steps == self._counted_max:
-                    steps += 1  # once is enough
+                    steps += 1  # Leap only once.
                     break
             else:
                 self._take(ahead)
@@ -218,8 +223,11 @@ class _Case:
             after_ms = yield from self._leap(what.nominal_ms)
 
     def _search(self, after_ms: int, ahead: Records) -> Generator[None, None, Occurrence | None]:
-        """Nothing is due any more: what is omitted from here on is jumped over and recorded when it
-        has passed, unless no run comes any more, whose launch would record it."""
+        """Find the next occurrence once nothing more is due.
+
+        Future omitted instants are skipped, because the next launch records them. If no occurrence
+        is left, they are recorded now.
+        """
         following = yield from search(self._plan, self._id, after_ms, self._calendars)
         if following is None:
             omitted = walk(self._plan, self._id, after_ms, self._calendars)
@@ -231,7 +239,8 @@ class _Case:
         return following
 
     def _divide(self, after_ms: int) -> int:
-        """Counts an interval's missed occurrences but for the newest; how far that leads."""
+        """Count an interval's missed occurrences by division, except for the newest ones. Return
+        the time up to which they are counted."""
         plan, trigger = self._plan, self._plan.triggers[0]
         every_ms = trigger.every_ms
         newest_ms = min(self._on_time_ms, self._now_ms) - plan.jitter_ms
@@ -249,8 +258,11 @@ class _Case:
         return last_ms
 
     def _leap(self, after_ms: int) -> Generator[None, None, int]:
-        """Too many to count: looks, from now backwards, for a start that leaves enough to make up
-        for. What lies between is known to exist, no more."""
+        """Skip occurrences that are too many to count, and return the time from which to continue.
+
+        The search goes backwards from now until enough occurrences for the catch-up are left. The
+        skipped range is recorded as uncounted.
+        """
         first = next(iter(walk(self._plan, self._id, after_ms, self._calendars)), None)
         back_ms = PROBE_MS + self._plan.jitter_ms
         while first is not None and (start_ms := self._now_ms - back_ms) >= first.nominal_ms:

@@ -1,4 +1,4 @@
-"""Refuses plans that cannot work, before they are committed, with the field and the reason."""
+"""Validates a schedule's plan before it is committed. Errors name the field and the reason."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ALL_WEEKDAYS = tuple(range(7))
 
 
 def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Plan:
-    """The plan as it is stored. Raises TimingError."""
+    """Validate a plan and return it in normalised form. Raises TimingError."""
     zone(plan.timezone)
     _choices(plan)
     plan = structs.replace(
@@ -40,7 +40,9 @@ def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Pl
         blackouts=_spans(plan.blackouts),
     )
     if not plan.triggers:
-        raise TimingError("nothing says when it fires: give a schedule, every_seconds or at")
+        raise TimingError(
+            "the schedule does not say when it fires: give a schedule, every_seconds or at"
+        )
     _bounds(plan)
     try:
         first = next_occurrence(plan, schedule_id, now_ms, calendars)
@@ -64,19 +66,23 @@ def _choices(plan: Plan) -> None:
             raise TimingError(f"{name} cannot be {value!r}: use {', '.join(choices)}", field)
     if plan.on_holiday != "run" and not plan.calendars:
         raise TimingError(
-            f"on_holiday is {plan.on_holiday!r} and there is no calendar: name one in calendars",
+            f"on_holiday is {plan.on_holiday!r}, but the schedule has no calendar: name "
+            "one in calendars",
             "/on_holiday",
         )
 
 
 def _bounds(plan: Plan) -> None:
     if plan.end_ms and plan.end_ms <= plan.start_ms:
-        raise TimingError("end_at is not after start_at: no time is left between them", "/end_at")
+        raise TimingError(
+            "end_at is not after start_at, so the schedule could never fire", "/end_at"
+        )
     if plan.jitter_ms > JITTER_MS_MAX:
-        raise TimingError("jitter_seconds can be at most 86400, a day", "/jitter_seconds")
+        raise TimingError("jitter_seconds can be at most 86400 (one day)", "/jitter_seconds")
     if not 1 <= plan.catchup_max <= CATCHUP_RUNS_MAX:
         raise TimingError(
-            f"catchup_max_runs can be 1 to {CATCHUP_RUNS_MAX}: for none use catchup 'skip'",
+            f"catchup_max_runs must be from 1 to {CATCHUP_RUNS_MAX}: to turn catch-up "
+            "off, use catchup 'skip'",
             "/catchup_max_runs",
         )
 
@@ -94,7 +100,8 @@ def _triggers(triggers: tuple[Trigger, ...], schedule_id: str, field: str) -> tu
 def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
     if (trigger.cron != "") + (trigger.every_ms > 0) + (trigger.at_ms != ()) != 1:
         raise TimingError(
-            "exactly one of schedule, every_seconds and at says when it fires", field or "/schedule"
+            "give exactly one of schedule, every_seconds and at to say when the schedule fires",
+            field or "/schedule",
         )
     if trigger.cron:
         try:
@@ -105,7 +112,9 @@ def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
     if len(trigger.at_ms) > TIMES_MAX:
         raise TimingError(f"at most {TIMES_MAX} times fit into one schedule", f"{field}/at")
     if any(at_ms >= END_S * 1000 for at_ms in trigger.at_ms):
-        raise TimingError("a time is beyond the calendar: use one before 9990", f"{field}/at")
+        raise TimingError(
+            "a time is too far in the future: use one before the year 9990", f"{field}/at"
+        )
     return structs.replace(trigger, at_ms=tuple(sorted(set(trigger.at_ms))))
 
 
@@ -114,7 +123,7 @@ def _calendars(names: tuple[str, ...], calendars: Calendars) -> tuple[str, ...]:
         raise TimingError(f"at most {CALENDARS_MAX} calendars can be named", "/calendars")
     for place, name in enumerate(names):
         if name not in calendars:
-            known = ", ".join(sorted(calendars)[:5]) or "none is there yet"
+            known = ", ".join(sorted(calendars)[:5]) or "the cluster has no calendars yet"
             raise TimingError(
                 f"there is no calendar {name!r} ({known}): create it first",
                 f"/calendars/{place}",
@@ -130,22 +139,25 @@ def _windows(windows: tuple[Window, ...], field: str) -> tuple[Window, ...]:
 
 def _window(window: Window, field: str) -> Window:
     if window.start_s >= DAY_S:
-        raise TimingError("a window opens between 00:00 and 23:59", f"{field}/from")
+        raise TimingError("a window must open between 00:00 and 23:59", f"{field}/from")
     if window.end_s > DAY_S:
-        raise TimingError("a window closes between 00:00 and 24:00", f"{field}/to")
+        raise TimingError("a window must close between 00:00 and 24:00", f"{field}/to")
     if window.start_s == window.end_s:
         raise TimingError(
-            "this window never opens, its ends are the same: for all day write 00:00 to 24:00",
+            "this window never opens because its start and end are the same: for the "
+            "whole day, write 00:00 to 24:00",
             f"{field}/to",
         )
     if any(day not in ALL_WEEKDAYS for day in window.weekdays):
-        raise TimingError("a weekday is one of mon tue wed thu fri sat sun", f"{field}/weekdays")
+        raise TimingError(
+            "a weekday must be one of mon tue wed thu fri sat sun", f"{field}/weekdays"
+        )
     weekdays = tuple(sorted(set(window.weekdays)))
     return structs.replace(window, weekdays=() if weekdays == ALL_WEEKDAYS else weekdays)
 
 
 def _spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
-    """Sorted, and overlapping ones joined."""
+    """Validate blackout spans, and return them sorted with overlapping ones merged."""
     if len(spans) > SPANS_MAX:
         raise TimingError(f"at most {SPANS_MAX} blackouts fit into one schedule", "/blackouts")
     joined: list[Span] = []
@@ -162,29 +174,35 @@ def _spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
 
 def _never(plan: Plan, now_ms: int) -> TimingError:
     if plan.end_ms and plan.end_ms <= now_ms:
-        return TimingError("end_at has passed: nothing would ever fire", "/end_at")
+        return TimingError("end_at has passed, so the schedule would never fire", "/end_at")
     if all(trigger.at_ms and trigger.at_ms[-1] <= now_ms for trigger in plan.triggers):
         field = "/at" if len(plan.triggers) == 1 else "/any_of"
-        return TimingError("every time in it has passed: nothing would ever fire", field)
-    there = _takers(plan)
-    if not there:
-        return TimingError("it never fires again: write an expression that does")
-    names = " and ".join(name for _, name in there)
-    return TimingError(f"it never fires: {names} leave nothing of it, widen them", there[0][0])
-
-
-def _too_sparse(plan: Plan, gave_up: GaveUp) -> TimingError:
-    there = _takers(plan)
-    names = " and ".join(name for _, name in there)
+        return TimingError("every time in the schedule has passed, so it would never fire", field)
+    restrictions = _restrictions(plan)
+    if not restrictions:
+        return TimingError(
+            "the schedule never fires again: write an expression that matches a future time"
+        )
+    names = " and ".join(name for _, name in restrictions)
     return TimingError(
-        f"it never fires, or hardly ever: {gave_up}, {names} leave nothing of them; "
-        "write an expression of what does run",
-        there[0][0] if there else "/schedule",
+        f"the schedule never fires, because all its times are excluded by {names}: relax "
+        "these restrictions",
+        restrictions[0][0],
     )
 
 
-def _takers(plan: Plan) -> list[tuple[str, str]]:
-    """Field and name of everything that may take instants out."""
+def _too_sparse(plan: Plan, gave_up: GaveUp) -> TimingError:
+    restrictions = _restrictions(plan)
+    names = " and ".join(name for _, name in restrictions)
+    return TimingError(
+        f"the schedule never fires, or hardly ever: {gave_up}, because they are excluded "
+        f"by {names}; write an expression that matches only the times that should run",
+        restrictions[0][0] if restrictions else "/schedule",
+    )
+
+
+def _restrictions(plan: Plan) -> list[tuple[str, str]]:
+    """Return the field and description of each setting that can exclude instants."""
     reasons = [
         ("/except", "the exceptions", plan.unless),
         ("/on_holiday", "the calendars", plan.calendars if plan.on_holiday != "run" else ()),

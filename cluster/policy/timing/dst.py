@@ -1,11 +1,11 @@
-"""From local times to instants, where the clock jumps: gaps and repeated hours.
+"""Converts cron's local times to instants across daylight saving changes: gaps and repeated hours.
 
-Cron libraries disagree there, so croniter only expands fields and steps through plain local days.
+Cron libraries disagree here, so croniter only expands fields and steps through plain local days.
+The default follows Debian's cron. A job at fixed times runs once at the end of a gap, and once in a
+repeated hour. A job with a wildcard follows real time. An explicit rule applies to both kinds.
 
-By default as Debian's cron: a job at fixed times runs once for what a gap left out, at its end,
-and once in a repeated hour; a job with a wildcard follows real time. An explicit rule holds for
-both kinds. Works through stretches of constant offset, so two changes in one step are no special
-case, and to the second.
+The code works to the second through stretches of constant UTC offset, so two clock changes in one
+step are no special case.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ REPEATS = ("first", "second", "both")
 
 
 class Rule(Struct, frozen=True, gc=False):
-    """`real_time`: local times are only labels, nothing is made up for and nothing left out."""
+    """How to treat gaps and repeated hours. With `real_time`, times in a gap are not made up, and
+    times in a repeated hour run twice."""
 
     gap: str = "run"
     repeat: str = "first"
@@ -31,7 +32,7 @@ class Rule(Struct, frozen=True, gc=False):
 
 
 class _Steps:
-    """Remembers the last answer, which several stretches in a row may ask for."""
+    """Finds a cron expression's next local time, and caches it for the following stretches."""
 
     def __init__(self, expression: Expression) -> None:
         self._expression = expression
@@ -47,7 +48,7 @@ class _Steps:
 
 
 def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> Iterator[Hit]:
-    """The hits strictly after `after_ms`, without end unless none comes in fifty years."""
+    """Yield the hits strictly after `after_ms`. Stop only if none comes within fifty years."""
     steps = _Steps(expression)
     after_s = after_ms // 1000
     for stretch in zone.stretches(after_s + 1):
@@ -62,10 +63,10 @@ def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> 
 
 
 def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
-    """What the clock shows in this stretch, less the passes of a repeated hour that do not run."""
+    """Yield the hits in this stretch, except passes of a repeated hour that the rule excludes."""
     offset_s = stretch.offset_s
-    again_until_s = stretch.start_s + stretch.before_s  # local times below were there before
-    again_from_s = stretch.end_s + stretch.following_s  # local times from here on come again
+    again_until_s = stretch.start_s + stretch.before_s  # earlier local times are a second pass
+    again_from_s = stretch.end_s + stretch.following_s  # later local times will repeat
     end_s = stretch.end_s + offset_s
     local_s = steps.next_s(first_s + offset_s)
     while local_s is not None and local_s < end_s:
@@ -78,7 +79,7 @@ def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Itera
 
 
 def _gap(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
-    """What becomes of the local times that the clock jumped over at the start of this stretch."""
+    """Yield the hits for the local times that the clock skipped at the start of this stretch."""
     end_s = stretch.start_s + stretch.offset_s
     if rule.gap == "run":
         local_s = steps.next_s(stretch.start_s - 1 + stretch.before_s)

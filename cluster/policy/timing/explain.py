@@ -1,4 +1,5 @@
-"""An English sentence for a plan, so that a wrong expression is seen before it fires."""
+"""Describes a plan in an English sentence, so that users notice a wrong expression before it
+fires."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ HOLIDAYS = {
 
 
 def explain(plan: Plan, schedule_id: str = "") -> str:
-    """What the plan says. Without the id, `H` is shown as it would be for a schedule of no name."""
+    """Describe a plan in one sentence. Without `schedule_id`, `H` is hashed from an empty id."""
     parts = [_listed([_trigger(trigger, plan, schedule_id) for trigger in plan.triggers])]
     if plan.unless:
         parts.append(
@@ -37,7 +38,11 @@ def explain(plan: Plan, schedule_id: str = "") -> str:
     if plan.calendars and plan.on_holiday != "run":
         parts.append(f"{HOLIDAYS[plan.on_holiday]} of {_listed(list(plan.calendars))}")
     if plan.windows:
-        outside = "waiting for it otherwise" if plan.outside == "defer" else "else skipped"
+        outside = (
+            "otherwise deferred until the next window"
+            if plan.outside == "defer"
+            else "else skipped"
+        )
         parts.append(f"only {_windows(plan.windows)}, {outside}")
     if plan.blackout_windows:
         parts.append(f"never {_windows(plan.blackout_windows)}")
@@ -133,7 +138,8 @@ def _numbers(unit: str, numbers: tuple[int, ...]) -> str:
 
 
 def _ranges(numbers: tuple[int, ...], names: tuple[str, ...], closing: str = "") -> str:
-    """Runs of three and more become `a to b`; `closing` replaces the end of what is a range."""
+    """List numbers by name, with runs of three or more as `a to b`. With `closing`, every run is a
+    range, and `closing` replaces the `:00` at its end."""
     runs: list[list[int]] = []
     for number in numbers:
         if runs and number == runs[-1][-1] + 1:

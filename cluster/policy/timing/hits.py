@@ -1,4 +1,4 @@
-"""What a trigger names: instants with remarks, and instants that the zone or a rule takes out."""
+"""Hits: the candidate instants that triggers produce, each either kept or marked as omitted."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from msgspec import Struct
 
 
 class Note(Struct, frozen=True, gc=False):
-    """Why an occurrence is not where one would look for it."""
+    """Explains why an occurrence was moved, or is at an unexpected time."""
 
     code: str  # "gap", "repeated", "holiday", "deferred", "jitter"
     text: str
 
 
 class Hit(NamedTuple):
-    """`reason` is empty for an instant that stands."""
+    """A candidate instant. `reason` is empty if it runs, and otherwise says why it is omitted."""
 
     at_ms: int
     notes: tuple[Note, ...] = ()
@@ -27,7 +27,8 @@ class Hit(NamedTuple):
 
 
 def merged(streams: Iterable[Iterator[Hit]]) -> Iterator[Hit]:
-    """All hits in order; those at one instant become one, and what stands beats what does not."""
+    """Merge sorted streams of hits. Hits at one instant become one, which runs if any of them
+    does."""
     last: Hit | None = None
     for hit in merge(*streams, key=_at):
         if last is None:

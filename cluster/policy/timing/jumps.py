@@ -1,7 +1,7 @@
-"""How far an answer may look ahead at once, when what it found does not run.
+"""Lets the search for the next occurrence skip whole ranges of omitted instants.
 
-A schedule of every second has 86,400 instants on a holiday; asking for the next run must not step
-through them. Jumps end at the latest where the offset changes: a local time may come again there.
+A schedule that fires every second has 86,400 instants on a holiday, too many to step through. A
+jump stops at a change of the UTC offset, because a local time may repeat there.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DAYS_MAX = 366  # in one jump
 
 
 def resume_ms(plan: Plan, moment: Zone, hit: Hit, hash_id: str) -> int:
-    """After which instant to go on looking: nothing runs between the hit and it."""
+    """Return the instant after which to continue from an omitted hit. Nothing runs in between."""
     at_s = hit.at_ms // 1000
     upto_s = 0
     if hit.reason == "blackout":
@@ -37,10 +37,10 @@ def resume_ms(plan: Plan, moment: Zone, hit: Hit, hash_id: str) -> int:
 
 
 def _excluded_until_s(plan: Plan, moment: Zone, at_s: int, hash_id: str) -> int:
-    """The end of the local day if an exception takes out all that the triggers name in it, or of
-    the last such day in a row.
+    """Return the end of the consecutive local days that an exception excludes completely, or 0.
 
-    Not near a change of the clocks, nor where another day's run may be moved into this one."""
+    Return 0 near a clock change, and if a run from another day could be moved into this one.
+    """
     if plan.on_holiday not in ("run", "skip") or (plan.windows and plan.outside == "defer"):
         return 0
     stretch = next(moment.stretches(at_s))
@@ -63,7 +63,7 @@ def _excluded_until_s(plan: Plan, moment: Zone, at_s: int, hash_id: str) -> int:
 
 
 def _covers(exception: Expression, trigger: Trigger, hash_id: str) -> bool:
-    """Whether on its days the exception names every time of day that the trigger may name."""
+    """Whether the exception, on its days, matches every time of day that the trigger can match."""
     if trigger.cron:
         other = parse(trigger.cron, hash_id)
         return (

@@ -1,14 +1,14 @@
-"""Folds occurrences that are not launched into few records: reason, first, last, how many."""
+"""Compresses occurrences that are not launched into a few records: reason, first, last, count."""
 
 from __future__ import annotations
 
 from cluster.plan import Missed
 
-RECORDS_MAX = 100  # then one a reason, however they alternate
+RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 
 
 class Records:
-    """Runs of one reason, in the order in which they were added."""
+    """Collects missed occurrences in order, merging consecutive ones that have the same reason."""
 
     __slots__ = ("_of_reason", "_rows")
 
@@ -17,7 +17,7 @@ class Records:
         self._of_reason: dict[str, int] = {}
 
     def add(self, reason: str, first_ms: int, last_ms: int, count: int = 1) -> None:
-        """Must come after everything that was added before."""
+        """Add a range of occurrences, which must be later than all that were added before."""
         rows = self._rows
         place = len(rows) - 1
         if place >= 0 and rows[place][0] != reason:
@@ -30,7 +30,7 @@ class Records:
             rows.append((reason, first_ms, last_ms, count))
 
     def take(self) -> list[tuple[str, int, int, int]]:
-        """All rows; none are left."""
+        """Remove and return all rows."""
         rows, self._rows = self._rows, []
         self._of_reason = {}
         return rows

@@ -1,4 +1,4 @@
-"""All that the triggers of a plan name together, without what its exceptions name."""
+"""Produces the instants of a plan's triggers, and marks those that its exceptions exclude."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
 
 
 def named(plan: Plan, schedule_id: str) -> Hits:
-    """Union and exclusion. Raises TimingError for an expression that is not one."""
+    """Return the source of hits for a plan's triggers and exceptions. Raises TimingError for an
+    invalid expression."""
     moment = zone(plan.timezone)
     sources = [_source(trigger, plan, moment, schedule_id) for trigger in plan.triggers]
     exceptions = [_source(trigger, plan, moment, schedule_id) for trigger in plan.unless]
@@ -37,7 +38,9 @@ def named(plan: Plan, schedule_id: str) -> Hits:
         excluded = _Excluded(exceptions)
         for hit in union:
             if not hit.reason and excluded.has(hit.at_ms):
-                yield Hit(hit.at_ms, (), "excluded", "an exception names this instant")
+                yield Hit(
+                    hit.at_ms, (), "excluded", "an exception of the schedule excludes this time"
+                )
             else:
                 yield hit
 
@@ -45,7 +48,8 @@ def named(plan: Plan, schedule_id: str) -> Hits:
 
 
 class _Excluded:
-    """Asked with rising instants, so that each exception is stepped through at most once."""
+    """Tests instants against the exceptions. The instants must increase, so that each exception is
+    iterated at most once."""
 
     def __init__(self, exceptions: list[Hits]) -> None:
         self._exceptions = exceptions

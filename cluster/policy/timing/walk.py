@@ -1,7 +1,7 @@
-"""The occurrences of a plan, one after another: triggers, then calendars, windows and blackouts.
+"""Iterates over a plan's occurrences by applying triggers, then calendars, windows and blackouts.
 
-Every stage can start at any instant and yields the same from there on, so nothing has to be
-remembered between two questions but the last answer.
+Every stage can start at any instant and yields the same sequence from there on, so a caller needs
+to remember only the last occurrence.
 """
 
 from __future__ import annotations
@@ -27,18 +27,19 @@ from quorate.wire.parsing.timing.zones import zone
 
 CACHE_ENGINES_MAX = 4096
 CACHE_NEXT_MAX = 16_384
-STEPS_MAX = 100_000  # instants looked at for one answer: a second or two, only for odd plans
+STEPS_MAX = 100_000  # instants examined per search: a second or two, for unusual plans only
 HORIZON_MS = (
     (YEARS_MAX + 1) * 366 * DAY_S * 1000
-)  # no run by then is none, as for a bare expression
-SEARCHED_MAX = 1_000_000  # by a search that lets others run in between
+)  # A plan without a run in this period counts as ended, like a plain cron expression.
+SEARCHED_MAX = 1_000_000  # the limit for `search`, which yields between steps
 
 T = TypeVar("T")
-Steps = Generator[None, None, T]  # others may run at each yield
+Steps = Generator[None, None, T]  # other tasks may run at each yield
 
 
 class Occurrence(Struct, frozen=True, gc=False):
-    """`nominal_ms` is when it was meant, and its name in the schedule; `fire_ms` when it runs."""
+    """One planned run. `nominal_ms` is its time in the plan and identifies it. `fire_ms` is when it
+    launches, after jitter."""
 
     nominal_ms: int
     fire_ms: int
@@ -46,7 +47,8 @@ class Occurrence(Struct, frozen=True, gc=False):
 
 
 class Omitted(Struct, frozen=True, gc=False):
-    """What the triggers name and no run comes from: "gap holiday blackout window excluded"."""
+    """An instant that the triggers match but that does not run. `reason` is "gap", "holiday",
+    "blackout", "window" or "excluded"."""
 
     nominal_ms: int
     reason: str
@@ -56,7 +58,7 @@ class Omitted(Struct, frozen=True, gc=False):
 def walk(
     plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
 ) -> Iterator[Occurrence | Omitted]:
-    """Everything strictly after `after_ms`, in order; nothing is computed ahead but one step."""
+    """Lazily yield all occurrences and omitted instants strictly after `after_ms`, in order."""
     return (
         what for what in walk_in_steps(plan, schedule_id, after_ms, calendars) if what is not None
     )
@@ -65,16 +67,18 @@ def walk(
 def walk_in_steps(
     plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars, *, jumps: bool = False
 ) -> Iterator[Occurrence | Omitted | None]:
-    """As `walk`, with None where it has done a little and has nothing to tell yet: a run with
-    jitter waits for the next one to be found, behind all that is omitted between them.
+    """Like `walk`, but also yield None during long searches, so that other tasks can run.
 
-    With `jumps` it passes over most of what is omitted, and ends where no run comes for long."""
+    Such a search happens for a run with jitter, which needs the time of the following run. With
+    `jumps`, most omitted instants are skipped, and the walk ends if no run comes within
+    HORIZON_MS.
+    """
     waiting: Hit | None = None
     engine, run_ms = _engine_of(plan, schedule_id, calendars), after_ms
     hits = _bounded(plan, engine, after_ms)
     while (hit := next(hits, None)) is not None:
         if waiting is not None:
-            # What is omitted says nothing of the next run, and may go on for months.
+            # An omitted hit does not bound the jitter, and omissions may last for months.
             following_ms = None if hit.reason else hit.at_ms
             yield (yield from _jittered(plan, schedule_id, waiting, following_ms, calendars))
             waiting = None
@@ -98,9 +102,10 @@ def walk_in_steps(
 def next_occurrence(
     plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
 ) -> Occurrence | None:
-    """The first occurrence strictly after `after_ms`; None when there is none any more.
+    """Return the first occurrence strictly after `after_ms`, or None if there is none.
 
-    Raises GaveUp when very many instants in a row do not run: then nobody knows."""
+    Raises GaveUp if STEPS_MAX instants in a row are omitted, which leaves the result unknown.
+    """
     if _is_interval(plan):
         at_ms = next_every_ms(plan.triggers[0].anchor_ms, plan.triggers[0].every_ms, after_ms)
         return Occurrence(at_ms, at_ms)
@@ -115,7 +120,7 @@ def next_occurrence(
 
 
 def may_omit(plan: Plan) -> bool:
-    """Whether the triggers may name instants that the plan takes out."""
+    """Whether the plan can omit instants that its triggers match."""
     return bool(
         plan.unless
         or plan.blackouts
@@ -129,7 +134,8 @@ def may_omit(plan: Plan) -> bool:
 def search(
     plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
 ) -> Steps[Occurrence | None]:
-    """As `next_occurrence`, in small steps, between which others may run, and so looks farther."""
+    """Find the next occurrence like `next_occurrence`, but yield between steps and search
+    further."""
     key = _key(plan, schedule_id)
     until_ms = after_ms + HORIZON_MS
     hit = yield from _search(*key, named_days(plan, calendars), after_ms, until_ms, SEARCHED_MAX)
@@ -140,7 +146,7 @@ def search(
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
 def _next(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
-    """Shared by all schedules of one plan, so that their burst costs one evaluation."""
+    """Return the next hit that runs. Schedules with the same plan share the cached result."""
     until_ms = after_ms + HORIZON_MS
     return _finished(_search(plan, hash_id, holidays, after_ms, until_ms, STEPS_MAX))
 
@@ -162,7 +168,7 @@ def _search(
     until_ms: int,
     steps_max: int,
 ) -> Steps[Hit | None]:
-    """The first hit that runs; None when there is none up to `until_ms`."""
+    """Return the first hit that runs, or None if there is none up to `until_ms`."""
     engine = _engine(plan, hash_id, holidays)
     moment = zone(plan.timezone)
     hits = _bounded(plan, engine, after_ms)
@@ -180,7 +186,7 @@ def _search(
 
 
 def _bounded(plan: Plan, hits: Hits, after_ms: int) -> Iterator[Hit]:
-    """The hits within [start, end), at most one at an instant."""
+    """Yield the hits within the plan's [start, end), at most one per instant."""
     last_ms = after_ms = max(after_ms, plan.start_ms - 1)
     for hit in hits(after_ms):
         if plan.end_ms and hit.at_ms >= plan.end_ms:
@@ -206,7 +212,8 @@ def _engine(plan: Plan, hash_id: str, holidays: frozenset[int]) -> Hits:
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
 def _bare(plan: Plan) -> tuple[Plan, bool]:
-    """The plan less what does not decide the instants; whether the schedule's id decides too."""
+    """Return the plan without jitter and catch-up settings, as a cache key, and whether its
+    instants depend on the schedule's id."""
     crons = [trigger.cron for trigger in (*plan.triggers, *plan.unless) if trigger.cron]
     hashed = any(map(depends_on_id, crons))
     return structs.replace(plan, jitter_ms=0, catchup="one", catchup_max=1), hashed
@@ -229,7 +236,8 @@ def _is_interval(plan: Plan) -> bool:
 def _jittered(
     plan: Plan, schedule_id: str, hit: Hit, following_ms: int | None, calendars: Calendars
 ) -> Steps[Occurrence]:
-    """Without `following_ms` the run after it is looked up, which jitter may not pass."""
+    """Apply jitter to a hit. Jitter must not pass the next run, which is looked up if
+    `following_ms` is None."""
     if not plan.jitter_ms:
         return Occurrence(hit.at_ms, hit.at_ms, hit.notes)
     at_ms = fire_ms(schedule_id, hit.at_ms, following_ms, plan.jitter_ms)
@@ -253,7 +261,7 @@ def _span(length_ms: int) -> str:
 def _following(
     plan: Plan, schedule_id: str, after_ms: int, until_ms: int, calendars: Calendars
 ) -> Steps[int | None]:
-    """The next run after an instant, as far as it matters: not beyond `until_ms`."""
+    """Return the time of the next run, or None. The search may stop at `until_ms`."""
     key, holidays = _key(plan, schedule_id), named_days(plan, calendars)
     try:
         if may_omit(plan):
@@ -261,5 +269,5 @@ def _following(
         else:
             hit = _next(*key, holidays, after_ms)
     except GaveUp:
-        return None  # hardly anything runs there
+        return None  # No run comes soon.
     return hit.at_ms if hit is not None else None

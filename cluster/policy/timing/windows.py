@@ -1,4 +1,4 @@
-"""Windows of the local day: when jobs may start, and when they may not."""
+"""Time windows in the local day, within which a schedule may launch its runs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.wire.parsing.timing.zones import Zone
 OUTSIDE = ("defer", "skip")
 OFF_PEAK = Window(22 * 3600, 6 * 3600)
 DAYS_AHEAD_MAX = 8  # a window opens at least once a week
-SEARCHED_S = 60 * DAY_S  # unless the clocks jump over it
+SEARCHED_S = 60 * DAY_S  # search limit, in case clock changes skip a window
 
 
 def is_open(windows: tuple[Window, ...], local_s: int) -> bool:
@@ -22,7 +22,7 @@ def is_open(windows: tuple[Window, ...], local_s: int) -> bool:
 
 
 def next_opening_s(windows: tuple[Window, ...], local_s: int) -> int | None:
-    """The first local time after `local_s` at which a window opens."""
+    """Return the first local time after `local_s` at which a window opens."""
     today = local_s // DAY_S
     openings = [
         day * DAY_S + window.start_s
@@ -34,7 +34,7 @@ def next_opening_s(windows: tuple[Window, ...], local_s: int) -> int | None:
 
 
 def opens_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int | None:
-    """The first instant after `at_s` at which a window opens, or the clock jumps into one."""
+    """Return the first instant after `at_s` at which a window opens or the clock jumps into one."""
     for stretch in moment.stretches(at_s):
         if stretch.start_s > at_s and is_open(windows, stretch.start_s + stretch.offset_s):
             return stretch.start_s
@@ -47,8 +47,11 @@ def opens_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int | No
 
 
 def closes_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
-    """Up to where all of the clock after `at_s` is inside the windows; not beyond its next change,
-    nor beyond a closing that another window covers."""
+    """Return an instant up to which the time after `at_s` stays inside the windows.
+
+    The result is conservative: it stops at a clock change, and at a closing that another window
+    covers.
+    """
     stretch = next(moment.stretches(at_s))
     local_s = at_s + stretch.offset_s
     day, second = divmod(local_s, DAY_S)
@@ -61,7 +64,7 @@ def closes_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
 
 
 def closed_since_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
-    """An instant up to `at_s` at which a window closed; what is older cannot wait any more."""
+    """Return the last closing of a window up to `at_s`. No older hit can still be deferred."""
     local_s = moment.local_s(at_s)
     today = local_s // DAY_S
     closings = [
@@ -78,7 +81,7 @@ def closed_since_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
 
 
 def within(plan: Plan, moment: Zone, hits: Hits) -> Hits:
-    """The hits inside the plan's windows; others are dropped or wait for the next opening."""
+    """Wrap a source of hits so that hits outside the windows are skipped or deferred."""
     if not plan.windows:
         return hits
     if plan.outside == "skip":
@@ -99,9 +102,11 @@ def _dropping(windows: tuple[Window, ...], moment: Zone, hits: Iterator[Hit]) ->
 def _deferring(
     windows: tuple[Window, ...], moment: Zone, hits: Hits, after_ms: int
 ) -> Iterator[Hit]:
-    """From the last closing on, because what came since then waits for an opening to come.
+    """Yield hits, deferring those outside the windows to the next opening.
 
-    Whatever else waits for the same opening is that one occurrence, so it is jumped over."""
+    The walk starts at the last closing, because hits since then still wait. All hits that wait for
+    the same opening become one occurrence.
+    """
     from_ms = after_ms
     if not is_open(windows, moment.local_s(after_ms // 1000)):
         from_ms = min(from_ms, closed_since_s(windows, moment, after_ms // 1000) * 1000 - 1)
@@ -123,7 +128,7 @@ def _deferring(
 
 
 def _opening(windows: tuple[Window, ...], moment: Zone, hit: Hit) -> tuple[int | None, Note | None]:
-    """When a hit runs, and a note if that is later than it says; None: at no time."""
+    """Return when a hit runs (None: never), with a note if it is deferred."""
     local_s = moment.local_s(hit.at_ms // 1000)
     if hit.reason or is_open(windows, local_s):
         return hit.at_ms, None

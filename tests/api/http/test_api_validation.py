@@ -494,4 +494,4 @@ def test_a_refusal_speaks_of_what_the_command_is_about():
         "a schedule uses this calendar"
         in refusal(Rejected.IN_USE, None, DeleteCalendar("c")).detail
     )
-    assert "an alert uses it" in refusal(Rejected.IN_USE, None, SetChannel("c")).detail
+    assert "an alert uses this channel" in refusal(Rejected.IN_USE, None, SetChannel("c")).detail

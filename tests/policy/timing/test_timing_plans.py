@@ -244,7 +244,7 @@ DAILY = Trigger(cron="0 9 * * *")
 @pytest.mark.parametrize(
     ("plan", "field", "part"),
     [
-        (Plan(()), "/schedule", "nothing says when"),
+        (Plan(()), "/schedule", "does not say when"),
         (Plan((Trigger(),)), "/schedule", "exactly one of"),
         (Plan((Trigger(cron="* * * * *", every_ms=5),)), "/schedule", "exactly one of"),
         (Plan((DAILY, Trigger(cron="61 * * * *"))), "/any_of/1/schedule", "'61'"),
@@ -261,7 +261,7 @@ DAILY = Trigger(cron="0 9 * * *")
         (Plan((DAILY,), on_holiday="next"), "/on_holiday", "no calendar"),
         (Plan((DAILY,), calendars=("fr",)), "/calendars/0", "no calendar 'fr' (de)"),
         (Plan((DAILY,), windows=(Window(60, 60),)), "/windows/0/to", "never opens"),
-        (Plan((DAILY,), windows=(Window(90_000, 60),)), "/windows/0/from", "opens between"),
+        (Plan((DAILY,), windows=(Window(90_000, 60),)), "/windows/0/from", "must open between"),
         (Plan((DAILY,), windows=(Window(0, 60, (7,)),)), "/windows/0/weekdays", "mon tue"),
         (
             Plan((DAILY,), windows=(Window(0, 60),), outside="skip", end_ms=at("2030-01-01")),
