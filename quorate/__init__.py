@@ -88,7 +88,7 @@ __version__ = "0.2.0"
 
 aliases.install()
 
-# Where each name is defined; what is missing here is an error.
+# The module that defines each public name. Names not listed here are in `quorate.errors`.
 _HOME = {
     "Scheduler": "quorate.application.app",
     "Attached": "quorate.attached",

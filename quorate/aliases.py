@@ -146,7 +146,8 @@ class _AliasSpec(ModuleSpec):
 
 
 class _AliasFinder:
-    """Must precede Python's own finders, which would load a second copy of a moved submodule."""
+    """The import hook for old names. It must precede Python's own finders, which would load a
+    second copy of a moved submodule."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         current = current_name(name)

@@ -1,4 +1,4 @@
-"""What a program says to the job that runs it, wherever it runs: in a container, a pod, a cluster.
+"""Lets a program in a container, a pod or another engine report to the job that runs it.
 
     import quorate                      # or this file, copied into the image under any name
 
@@ -7,10 +7,10 @@
         job.progress(epoch / job.payload["epochs"], f"epoch {epoch}")
     job.result({"loss": 0.07})
 
-Run by hand it does the same, and tells nobody. It needs the standard library only, Python 3.8 or
-later, and no network, address or key: what is said is lines on the standard output, each with a
-mark that only this run knows. Who watches the job reads them from the engine's log and takes them
-out of it. What the job gives comes in variables of the environment.
+Outside a job the program runs the same way, but reports nothing. This file needs only the standard
+library of Python 3.8 or later, and no network or API key. Reports are lines on stdout with a marker
+that only this run knows. The worker extracts them from the engine's log. The job's inputs arrive in
+environment variables.
 """
 
 from __future__ import annotations
@@ -25,43 +25,45 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
-OUTPUT = 1  # the descriptor that engines read; what Python calls sys.stdout may be something else
-LINE_BYTES_MAX = 4000  # below what a pipe takes as a whole, so that no other line comes between
+OUTPUT = 1  # The real stdout, because `sys.stdout` may be redirected.
+LINE_BYTES_MAX = 4000  # Below the size of an atomic pipe write, so that lines never interleave.
 
 
 class Attached:
-    """The job that runs this program."""
+    """The job that runs this program: its inputs, and methods to report progress and a result."""
 
     def __init__(self, payload: Any = None) -> None:
-        """`payload`: what there is to do if no job runs the program."""
+        """`payload` is used only when the program runs outside a job."""
         self._mark = os.environ.get("QUORATE_MARK", "")
         self._lock = threading.Lock()
-        self._said = 0
+        self._report_count = 0
         self._result_sum: int | None = None
         self.is_attached = bool(self._mark)
         self.id = os.environ.get("QUORATE_JOB_ID", "")
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
         self.name = os.environ.get("QUORATE_TASK", "")
         self.queue = os.environ.get("QUORATE_QUEUE", "")
-        self.metadata: dict[str, str] = _read("QUORATE_METADATA") or {}  # as it was submitted with
+        self.metadata: dict[str, str] = _read("QUORATE_METADATA") or {}
         self.payload = _read("QUORATE_PAYLOAD") if self.is_attached else payload
         self.last_checkpoint = _read("QUORATE_CHECKPOINT")
 
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
-        """How far it is, from 0 to 1, and what it is doing."""
+        """Reports the job's progress as a fraction from 0 to 1, with an optional message."""
         self.say("progress", [fraction, message])
 
     def checkpoint(self, state: Any) -> None:
-        """Keeps where the work is: `last_checkpoint` of the next attempt. JSON, at most 12 KiB."""
+        """Saves a JSON value of at most 12 KiB, which the next attempt gets as
+        `last_checkpoint`."""
         self.say("checkpoint", state)
         self.last_checkpoint = state
 
     def log(self, *parts: object) -> None:
-        """A line in the job's log, as everything is that the program prints."""
+        """Prints a line. Like all the program's output, it goes into the job's log."""
         print(*parts, flush=True)
 
     def result(self, value: Any) -> None:
-        """What the job returns if the program then ends with exit code 0: any JSON value."""
+        """Sets the job's result to a JSON value. It counts only if the program exits with code
+        0."""
         self.say("result", value)
 
     def _close(self, pid: int) -> None:
@@ -71,8 +73,12 @@ class Attached:
                 self.say("closed", self._result_sum)
 
     def fail(self, message: str, retry: bool | float = True) -> None:
-        """Ends the program, and fails the job. `retry`: False for never again, or after how many
-        seconds; True leaves that to the job."""
+        """Fails the attempt and exits the program.
+
+        Args:
+            retry: True follows the job's retry policy, False forbids a retry, and a number retries
+                after that many seconds.
+        """
         self.say("failure", ["", message, retry])
         raise SystemExit(message)
 
@@ -85,15 +91,16 @@ class Attached:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """An exception is how the job fails."""
+        """Reports an exception from the `with` block as the attempt's failure."""
         if isinstance(error, Exception):
             self.say("failure", [type(error).__name__, str(error), True])
 
     def say(self, what: str, value: Any) -> None:
-        """What the methods here say, and what libraries may say for them."""
+        """Writes a report of the kind `what` to stdout. The other methods and libraries use
+        this."""
         text = json.dumps(
             {what: value}, allow_nan=False
-        )  # raises for what is no JSON, also by hand
+        )  # Raises for invalid JSON outside a job, too.
         if not self._mark:
             return
         sys.stdout.flush()
@@ -102,8 +109,8 @@ class Attached:
                 if self._result_sum is None:
                     atexit.register(self._close, os.getpid())
                 self._result_sum = zlib.crc32(text.encode("ascii"))
-            self._said += 1
-            head = f"{self._mark}{os.getpid():x}-{self._said:x}"
+            self._report_count += 1
+            head = f"{self._mark}{os.getpid():x}-{self._report_count:x}"
             size = LINE_BYTES_MAX - len(head)
             for start in range(0, len(text), size):
                 end = "." if start + size >= len(text) else "+"
@@ -113,7 +120,7 @@ class Attached:
 
 
 def _read(name: str) -> Any:
-    """A value that may be spread over several variables, as one takes 128 KiB on Linux."""
+    """Reads a JSON value that is split over numbered variables, as Linux limits each to 128 KiB."""
     parts: list[str] = []
     while (part := os.environ.get(f"{name}_{len(parts)}")) is not None:
         parts.append(part)
@@ -121,5 +128,5 @@ def _read(name: str) -> Any:
 
 
 def attach(payload: Any = None) -> Attached:
-    """The job that runs this program, or, run by hand, something like it with this `payload`."""
+    """Returns the job that runs this program. Outside a job, returns a stand-in with `payload`."""
     return Attached(payload)

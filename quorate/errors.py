@@ -1,6 +1,7 @@
-"""Every way a call can fail, as a class, so that callers catch meanings instead of status codes.
+"""The exceptions of the SDK, so that callers catch classes instead of checking status codes.
 
-Translates problem documents (RFC 9457) once, here. Never raised for a bug in this package.
+`error_from_problem` converts the API's problem documents (RFC 9457). These exceptions never
+indicate a bug in this package.
 """
 
 from __future__ import annotations
@@ -16,8 +17,15 @@ RETRY_LATER_SECONDS_MAX = 86_400
 
 
 class QuorateError(Exception):
-    """Base of everything this package raises on purpose. `is_repeated`: an answer was lost before,
-    so what is refused here may have been done by that first request."""
+    """The base class of all exceptions that Quorate raises deliberately.
+
+    Attributes:
+        message: The description, with credentials masked.
+        code: A stable, machine-readable error code.
+        status: The HTTP status, or 0 if there was no response.
+        is_repeated: The refused request was a retry after a lost response, so the first try may
+            have taken effect.
+    """
 
     code = "error"
     is_repeated = False
@@ -48,7 +56,8 @@ class ClientClosed(QuorateError):
     code = "client_closed"
 
     def __init__(
-        self, message: str = "the client is closed: make a new one, or call before `close`"
+        self,
+        message: str = "the client is closed: create a new client, or make the call before `close`",
     ) -> None:
         super().__init__(message)
 
@@ -62,7 +71,8 @@ class ClosedMeanwhile(ClientClosed, Unavailable):
 
 
 class ValidationError(QuorateError):
-    """The request was refused as malformed; `pointer` is the JSON pointer of the first offender."""
+    """The cluster rejected an invalid request. `pointer` is the JSON pointer of the first invalid
+    field."""
 
     code = "validation"
 
@@ -87,25 +97,25 @@ class ValidationError(QuorateError):
 
 
 class AccessDenied(QuorateError):
-    """The cluster asks for a key, or this one may not do that."""
+    """The API key is missing or invalid, or does not permit the operation."""
 
     code = "unauthorized"
 
 
 class NotFound(QuorateError):
-    """No such job, schedule or worker."""
+    """The job, schedule, worker or other resource does not exist."""
 
     code = "not_found"
 
 
 class Conflict(QuorateError):
-    """The thing exists already, or its state does not allow the operation."""
+    """The resource already exists, or its state does not allow the operation."""
 
     code = "conflict"
 
 
 class StaleAttempt(Conflict):
-    """The attempt that reported is no longer the one that holds the job."""
+    """A report came from an attempt that is no longer the job's current attempt."""
 
     code = "stale_attempt"
 
@@ -134,7 +144,8 @@ class MessageRejected(QuorateError):
 
 
 class NoReply(QuorateError):
-    """The job has ended before its function replied. `was_received`: it had got the message."""
+    """The job ended before its function replied. `was_received` says whether the function had
+    received the message."""
 
     code = "no_reply"
 
@@ -146,8 +157,12 @@ class NoReply(QuorateError):
 
 
 class HistoryAtRisk(Conflict):
-    """Finished jobs would be lost with the member: nobody else has what `entries` log entries
-    finished. `is_passing`: the others can fetch it, so waiting helps."""
+    """Removing the member would lose finished jobs that only this member stores.
+
+    Attributes:
+        entries: The number of log entries whose finished jobs are at risk.
+        is_passing: Other nodes are able to copy the jobs, so waiting helps.
+    """
 
     code = "history_at_risk"
 
@@ -192,7 +207,7 @@ class BatchRefused(QuorateError):
 
 
 class JobFailed(QuorateError):
-    """The job ended as failed: its attempts are used up or its error was final."""
+    """The job failed permanently: it has no retries left, or its error was not retryable."""
 
     code = "job_failed"
 
@@ -204,7 +219,7 @@ class JobFailed(QuorateError):
 
 
 class LockLost(QuorateError):
-    """The lock's time was up, as it could not be renewed: somebody else may have it now."""
+    """A lock's lease expired before it could be renewed, so another owner may hold the lock."""
 
     code = "lock_lost"
 
@@ -244,19 +259,19 @@ class JobSkipped(QuorateError):
 
 
 class ResultTimeout(QuorateError, TimeoutError):
-    """The job was not finished when the caller's patience ended; the job itself goes on."""
+    """The wait for a result timed out. The job itself continues."""
 
     code = "result_timeout"
 
 
 class Deadlock(ResultTimeout, Conflict):
-    """What a job waits for would never come: it needs a lock of the job itself, or its end."""
+    """A job's wait can never end, because its target needs the job to finish or release a lock."""
 
     code = "lock_circle"
 
 
 class NonRetryable(QuorateError):
-    """Raised by a task to say: trying again cannot help."""
+    """Raise this in a task to fail the job permanently, without retries."""
 
     code = "non_retryable"
 
@@ -268,32 +283,35 @@ class FieldNotSaved(NonRetryable, AttributeError):
 
 
 class TooManyWaiting(JobFailed, NonRetryable):
-    """The job got no slot, as jobs that wait for others hold all of them. Who waited for it fails
-    at once, and so do those that wait for that one: else each would be tried again."""
+    """A job cannot get a slot, because all slots are held by jobs that wait for other jobs. The
+    jobs that wait for it, directly or indirectly, fail without retries."""
 
     code = "too_many_waiting"
 
 
 class RetryLater(QuorateError):
-    """Raised by a task to say: not now. The job runs again after that time, and no retry is used
-    up: at once if it has passed already, and after a day at the latest.
+    """Raise this in a task to run the job again later, without using up a retry.
 
-    `seconds` may be the text of a header `Retry-After`, a date too; None is a minute."""
+    Args:
+        seconds: The delay, as a duration or the value of a `Retry-After` header. It defaults to a
+            minute, and is clamped to between zero and one day.
+        reason: The exception's message.
+    """
 
     code = "retry_later"
 
     def __init__(self, seconds: Duration | None = None, reason: str = "") -> None:
         after = 60.0 if seconds is None else pause_seconds(seconds)
         if isnan(after):
-            raise ValueError("when shall the job run again? nan is no number of seconds")
+            raise ValueError("the delay of RetryLater must be a number of seconds, not nan")
         after = min(max(after, 0.0), RETRY_LATER_SECONDS_MAX)
         super().__init__(reason or f"runs again in {after:g} s")
         self.retry_after_seconds = after
 
 
 class BeginAgain(NonRetryable):
-    """Raised by a durable function that has no end: it begins anew, with this payload and without
-    any steps behind it. Events that it has not got yet stay."""
+    """Raise this in a durable function to restart it with `payload` and an empty step history
+    (continue-as-new). Events that the function has not received yet are kept."""
 
     code = "begin_again"
 
@@ -303,7 +321,7 @@ class BeginAgain(NonRetryable):
 
 
 class PayloadInvalid(NonRetryable):
-    """The payload does not fit what the task declares."""
+    """A payload or result does not match its declared type, or cannot be encoded as JSON."""
 
     code = "payload_invalid"
 
@@ -321,7 +339,7 @@ class NotCaughtUp(QuorateError):
 
 
 class WorkerRefused(QuorateError):
-    """The node refused the worker's registration for good."""
+    """The node permanently refused the worker's registration."""
 
     code = "worker_refused"
 
@@ -336,7 +354,7 @@ _BY_CODE: dict[str, type[QuorateError]] = {
     "unknown_name": NotFound,
     "unknown_pool": NotFound,
     "unknown_member": NotFound,
-    "conflict": Conflict,  # as one entry of a batch, which has no status of its own
+    "conflict": Conflict,  # An entry of a batch has no HTTP status.
     "stale_attempt": StaleAttempt,
     "job_ended": MailboxClosed,
     "mailbox_closed": MailboxClosed,
@@ -355,7 +373,7 @@ _BY_STATUS: dict[int, type[QuorateError]] = {
     413: PayloadTooLarge,
     503: Unavailable,
 }
-# This package asks for nothing that nodes of its own release do not have.
+# The SDK calls only routes that its own release has, so these codes indicate an older node.
 _OLDER_NODE = ("not_found", "method_not_allowed")
 
 
@@ -366,10 +384,15 @@ def error_from_problem(
     code = str(problem.get("code") or f"http_{status}")
     message = str(problem.get("detail") or problem.get("title") or code)
     if code in _OLDER_NODE:
-        message = f"the node or its leader is of a release without this: upgrade it ({message})"
+        message = (
+            "the node or its leader runs an older release that lacks this feature: upgrade "
+            f"it ({message})"
+        )
         path, _, _ = str(problem.get("instance")).rpartition("/v1/")
-        if path:  # the client's own part was put behind it
-            message = f"the address of a node ends before {path}: leave that out"
+        if path:  # The configured URL already had a path, to which the client appended /v1/.
+            message = (
+                f"the configured node address must not include the path {path}: leave that out"
+            )
     if status == 429 or code == "queue_full":
         return QueueFull(message, status=status, retry_after=retry_after or 1.0)
     if code in ("validation", "invalid_json", "idempotency_mismatch") or status in (400, 422):

@@ -41,12 +41,12 @@ class CommandEntry(NamedTuple):
 
 BUNDLED_COMMANDS = {
     "outbox": CommandEntry(
-        "jobs that commit with the data of a database",
+        "manage the transactional outbox: jobs that commit with your database's data",
         "quorate.contrib.outbox.cli:add",
         has_verbs=True,
     ),
     "drill": CommandEntry(
-        "rehearse a failure on the running cluster, with a verdict",
+        "run a failure drill on the live cluster and report whether it passed",
         "quorate.contrib.drill.cli:add",
         has_verbs=True,
     ),

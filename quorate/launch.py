@@ -1,6 +1,7 @@
-"""Starts modules of this installation as programs, whatever else lies in the working folder.
+"""Runs a module of this installation as a program, ignoring the working directory.
 
-`python -m` looks there first, and a program may well have a module named `cluster` of its own.
+`python -m` searches the working directory first, where the user may have a module named
+`cluster`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from pathlib import Path
 
 
 def command_of(module: str, *arguments: str) -> list[str]:
-    """What `python -m module arguments` is meant to be."""
+    """Returns the command line that safely replaces `python -m module arguments`."""
     return [sys.executable, "-P", __file__, module, *arguments]
 
 
@@ -20,5 +21,5 @@ if __name__ == "__main__":
     wanted = sys.argv.pop(1)
     try:
         runpy.run_module(wanted, run_name="__main__", alter_sys=True)
-    except KeyboardInterrupt:  # while it was loading
+    except KeyboardInterrupt:  # The interrupt came during the imports.
         sys.exit(130)

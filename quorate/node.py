@@ -1,10 +1,10 @@
-"""A node inside your own program: `from quorate.node import Node, Settings`.
+"""Embeds a node in your own program: `from quorate.node import Node, Settings`.
 
     async with Node(Settings(data=Path("jobs"))) as node:
         ...
 
-The server is the package `cluster`, a name that a program may well use itself. Where that is one
-module, both live side by side; a whole package of that name would share names of modules with it.
+The server is the package `cluster`. Your program may have its own single module of that name, but
+not a package, because their submodules would collide.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ HOME = Path(__file__).parent.parent / "cluster" / "__init__.py"
 
 
 def _load() -> None:
-    """Imports the server, whatever else is named `cluster` here."""
+    """Imports the server package, even if the program has its own module named `cluster`."""
     theirs = sys.modules.get("cluster")
     spec = theirs.__spec__ if theirs is not None else importlib.util.find_spec("cluster")
     origin = getattr(spec, "origin", None) or getattr(theirs, "__file__", None)
@@ -45,7 +45,7 @@ def _load() -> None:
     sys.modules["cluster"] = package
     try:
         ours.loader.exec_module(package)
-        importlib.import_module("cluster.node")  # and with it all that a node ever needs
+        importlib.import_module("cluster.node")  # This imports everything that a node needs.
     finally:
         if theirs is not None:
             sys.modules["cluster"] = theirs

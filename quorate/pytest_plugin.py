@@ -1,8 +1,8 @@
-"""Fixtures for tests of programs that use Quorate; pytest loads them by itself, and the product
-only when a test asks for one.
+"""pytest fixtures for programs that use Quorate. pytest loads this plugin automatically.
 
-They concern every `Scheduler` of the program, also one that is imported within the test, so nothing
-has to be configured. All of them are plain functions: they serve async tests of any kind, too.
+The fixtures apply to every `Scheduler`, even one imported during the test, and need no
+configuration. They work in both sync and async tests. The SDK is imported only when a test uses
+one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def quorate_submitted() -> Iterator[SubmittedJobs]:
-    """The jobs that a test submits, in order; nothing runs."""
+    """Records the jobs that the test submits, in order, without running them."""
     from .testing.everywhere import submitted
 
     with submitted() as jobs:
@@ -28,7 +28,7 @@ def quorate_submitted() -> Iterator[SubmittedJobs]:
 
 @pytest.fixture
 def quorate_eager() -> Iterator[SubmittedJobs]:
-    """The same, but each job runs where it is submitted, before `submit` returns."""
+    """Records the jobs that the test submits, and runs each one before `submit` returns."""
     from .testing.everywhere import eager
 
     with eager() as jobs:
@@ -37,7 +37,7 @@ def quorate_eager() -> Iterator[SubmittedJobs]:
 
 @pytest.fixture(scope="session")
 def _quorate_thread() -> Iterator[LoopThread]:
-    """Its event loop is of no concern to that of a test."""
+    """Provides a background event loop that is independent of the tests' loops."""
     from .clients.sync import LoopThread
 
     async def nothing() -> None: ...
@@ -53,8 +53,8 @@ def _quorate_thread() -> Iterator[LoopThread]:
 def quorate_node(
     tmp_path_factory: pytest.TempPathFactory, _quorate_thread: LoopThread
 ) -> Iterator[str]:
-    """The URL of a node that runs on a thread of its own, for tests with and without an event
-    loop. Its jobs stay from test to test."""
+    """Starts a node in a background thread for the whole session, and provides its URL. Jobs
+    persist from one test to the next."""
     from .testing import local_node
 
     node = local_node(tmp_path_factory.mktemp("quorate"))
@@ -64,8 +64,8 @@ def quorate_node(
 
 @pytest.fixture
 def quorate_worker(quorate_node: str, _quorate_thread: LoopThread) -> Iterator[str]:
-    """The URL of that node, to which the program submits during the test, with a worker for all
-    tasks that are imported by then: what a test submits really runs."""
+    """Runs a worker for all tasks imported so far, and directs the program's submissions to
+    `quorate_node`, so that jobs really run. Provides the node's URL."""
     from .testing.everywhere import working
 
     with working(quorate_node, _quorate_thread):

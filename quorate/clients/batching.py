@@ -1,7 +1,7 @@
 """Joins concurrent submissions into batch requests, because one HTTP request per job would cap a
 client at a few thousand jobs per second.
 
-A lone submission leaves at once; what arrives while a request is under way shares the next one.
+A single submission is sent at once. Submissions that arrive during a request share the next one.
 """
 
 from __future__ import annotations
@@ -33,28 +33,29 @@ from .transport import ATTEMPT_TIMEOUT_SECONDS, Transport
 
 COALESCE_JOBS_MAX = 1_000
 BATCH_JOBS_MAX = 5_000  # for one explicit submit_many request
-SLOWEST_BYTES_PER_SECOND = 200_000  # of a way to the cluster that is still used
-TOLD_MAX = 1_000
-ALIKE_SHARE = 0.1  # of the patience: calls so close to each other may fail together
+SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
+WARNINGS_MAX = 1_000
+RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
 
 logger = logging.getLogger("quorate.submissions")
-_told: set[str] = set()  # reasons why jobs wait; once in a process is enough
+_told: set[str] = set()  # Reasons why no worker can take a job. Each is logged once per process.
 
 
 class Existing(str):
-    """The id of a job that was there before, under its unique key. Every other id is of a job that
-    its submission has created."""
+    """A job id that refers to an existing job with the same unique key. A plain `str` id refers to
+    a job that the submission created."""
 
     __slots__ = ()
 
 
 def is_new(job_id: str) -> bool:
-    """Whether its submission has created the job."""
+    """Returns whether the submission that returned this id created the job."""
     return not isinstance(job_id, Existing)
 
 
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
-_PLACE = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)  # of a job in a batch, and of a part of it
+# A JSON pointer: the job's index in a batch, then a field.
+_PLACE = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _pass_over = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
 
@@ -65,8 +66,8 @@ Posted = tuple[list[str | None], dict[int, QuorateError]]
 async def post_batch(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
 ) -> Posted:
-    """One batch request of encoded jobs: ids (None where refused) and the errors by index. Nodes of
-    an earlier release refuse to hear of traces, and get such jobs once more without."""
+    """Sends encoded jobs in one request. Returns the ids (None for a refused job) and the errors by
+    index. If an older node rejects `traceparent`, those jobs are sent again without it."""
     ids, errors = await _post(transport, jobs, waited_seconds)
     places = [place for place, error in errors.items() if is_about_trace(error)]
     if places:
@@ -98,14 +99,17 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     except ValidationError as error:
         if together is None or error.is_repeated:
             raise
-        transport.takes_alike = False  # which of them is wrong is told when each has its text
+        # Send the jobs separately encoded, so that the node names the invalid one.
+        transport.takes_alike = False
         return await _post(transport, [*jobs], waited_seconds)
     if TAKES_HEADER in response.headers:
         transport.takes_alike = response.headers[TAKES_HEADER] == TAKES_ALIKE
     try:
         answer = _decode_answer(response.body)
     except msgspec.MsgspecError as error:
-        raise QuorateError(f"the node's answer to a batch is malformed: {error}") from error
+        raise QuorateError(
+            f"the node's response to a batch submission is malformed: {error}"
+        ) from error
     if len(answer.ids) != len(jobs):
         raise QuorateError(f"the node answered {len(answer.ids)} ids for {len(jobs)} jobs")
     _warn(answer.warnings)
@@ -115,7 +119,8 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
             ids[place] = Existing(job_id)
     errors = {}
     for item in answer.errors:
-        pointer = (item.pointer or "").removeprefix(f"/{item.index}")  # others are none of its own
+        # The caller sees only its own job.
+        pointer = (item.pointer or "").removeprefix(f"/{item.index}")
         problem = {"code": item.code, "detail": item.detail, "pointer": pointer or None}
         errors[item.index] = error_from_problem(0, problem)
     return ids, errors
@@ -124,15 +129,15 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
 async def _post_readable(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
 ) -> Posted:
-    """`post_batch` without those that have the whole request refused: no node can read them as
-    JSON, or they wait for jobs that nobody knows. They are looked for once that has happened."""
+    """Calls `post_batch`. If some jobs make the node refuse the whole request, because they are
+    invalid JSON or depend on unknown jobs, sends the other jobs again without them."""
     try:
         return await post_batch(transport, jobs, waited_seconds)
     except ValidationError as error:
         if error.is_repeated:
-            raise  # an answer was lost before, so all of them may have been accepted
-        errors = {place: fault for place, job in enumerate(jobs) if (fault := _fault_of(job))}
-        errors |= _told_apart(error, len(jobs))
+            raise  # An earlier response was lost, so all jobs may have been accepted.
+        errors = {place: fault for place, job in enumerate(jobs) if (fault := _json_error(job))}
+        errors |= _errors_by_job(error, len(jobs))
         if not errors and len(jobs) > 1:
             raise
         errors = errors or {0: error}
@@ -147,8 +152,8 @@ async def _post_readable(
     return ids, dict(sorted(errors.items()))
 
 
-def _told_apart(error: ValidationError, count: int) -> dict[int, QuorateError]:
-    """What the refusal of so many jobs says of some of them."""
+def _errors_by_job(error: ValidationError, count: int) -> dict[int, QuorateError]:
+    """Splits the error of a batch of `count` jobs into errors by job index."""
     found: dict[int, QuorateError] = {}
     for each in error.errors:
         place = _PLACE.fullmatch(str(each.get("pointer")))
@@ -158,8 +163,8 @@ def _told_apart(error: ValidationError, count: int) -> dict[int, QuorateError]:
     return found
 
 
-def _fault_of(job: bytes) -> QuorateError | None:
-    """Why it cannot be read as JSON; None if it can."""
+def _json_error(job: bytes) -> QuorateError | None:
+    """Returns the reason why an encoded job is not readable JSON, or None if it is readable."""
     try:
         job.decode()
         _pass_over(job)
@@ -168,7 +173,9 @@ def _fault_of(job: bytes) -> QuorateError | None:
         is_deep = True
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
         is_half = isinstance(error, msgspec.DecodeError) and find_half(job) is not None
-        return ValidationError(HALF_CHARACTER if is_half else f"this job is no JSON: {error}")
+        return ValidationError(
+            HALF_CHARACTER if is_half else f"this job is not valid JSON: {error}"
+        )
     return ValidationError("this job is nested too deeply") if is_deep else None
 
 
@@ -177,16 +184,17 @@ def _refused(count: int, error: QuorateError) -> Posted:
 
 
 def _warn(warnings: Sequence[str]) -> None:
-    """Jobs that no worker could take wait, and whoever submits them should hear of it."""
+    """Logs the node's warnings about submitted jobs that no worker can take."""
     for warning in warnings:  # job 17: it needs 9 gpu, ...
         reason = warning.partition(": ")[2]
-        if reason not in _told and len(_told) < TOLD_MAX:
+        if reason not in _told and len(_told) < WARNINGS_MAX:
             _told.add(reason)
             logger.warning("no worker can take %s", warning)
 
 
 async def submit_one(transport: Transport, request: JobRequest) -> str:
-    """Submits one job in a request of its own. Raises what the server said about the job."""
+    """Submits one job in its own request and returns its id. Raises the node's error for the
+    job."""
     (job_id,), errors = await _post_readable(transport, texts_of((request,)))
     if errors or job_id is None:
         raise errors.get(0) or QuorateError("the node gave neither an id nor an error for this job")
@@ -194,8 +202,11 @@ async def submit_one(transport: Transport, request: JobRequest) -> str:
 
 
 async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> list[str]:
-    """Submits in as few requests as the limits allow. BatchRefused if any job was refused, also
-    because a later request failed: whoever repeated them all would submit the first ones twice."""
+    """Submits jobs in as few requests as the limits allow, and returns their ids.
+
+    Raises BatchRefused if any job was refused, or if a later request failed. The error lists the
+    accepted jobs, so that the caller does not submit them twice.
+    """
     encoded = texts_of(requests)
     ids: list[str | None] = []
     errors: dict[int, QuorateError] = {}
@@ -205,7 +216,7 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
         try:
             chunk_ids, chunk_errors = await _post_readable(transport, encoded[start:end])
         except PayloadTooLarge as error:
-            if _is_cut(transport, encoded[start:end]):
+            if _shrink_requests(transport, encoded[start:end]):
                 continue
             if len(encoded) == 1:
                 raise
@@ -223,16 +234,16 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
     return [job_id for job_id in ids if job_id is not None]
 
 
-def _is_cut(transport: Transport, refused: Sequence[bytes]) -> bool:
-    """Whether jobs that are too large together can go in smaller requests, as all do from now on.
-    The limit is that of the cluster, or of a proxy before it, which tells nobody."""
+def _shrink_requests(transport: Transport, refused: Sequence[bytes]) -> bool:
+    """Halves the request size limit after a request was too large. Returns False for a single job,
+    which cannot be split. The real limit may be a proxy's, which the client cannot look up."""
     if len(refused) > 1:
         transport.part_bytes_max = (size_of(refused) + len(refused)) // 2
     return len(refused) > 1
 
 
 def _chunk_end(encoded: Sequence[bytes], start: int, jobs_max: int, bytes_max: int) -> int:
-    """The end of the longest chunk from `start` within both limits; at least one job."""
+    """Returns the end index of the longest chunk within both limits, with at least one job."""
     most = encoded[start : start + jobs_max]
     if size_of(most) + len(most) <= bytes_max:
         return start + len(most)
@@ -251,19 +262,20 @@ class _Waiting(NamedTuple):
 
 
 class Submitter:
-    """Coalesces single submissions of one client on one event loop.
+    """Joins the single submissions of one client on one event loop into batches.
 
-    While no node answers, a call waits for the request before it. That counts as its own patience,
-    and whoever has none left hears what the others heard."""
+    While the cluster is unreachable, a call waits behind the request in progress. That wait counts
+    towards the call's retry time. A call whose time is used up fails with that request's error.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._waiting: list[_Waiting] = []
         self._sender: asyncio.Task[None] | None = None
-        self._away_since = math.inf  # the cluster, as far as the last request knows
+        self._outage_since = math.inf  # Start of the current outage; infinite if there is none.
 
     async def submit(self, request: JobRequest) -> str:
-        """The id of the accepted job; raises what the server said about this job alone."""
+        """Submits a job and returns its id. Raises only errors that concern this job."""
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
@@ -273,12 +285,12 @@ class Submitter:
         return await future
 
     async def _send(self) -> None:
-        """Sends until nothing waits. Each failure goes to the callers it concerns."""
+        """Sends batches until the queue is empty, and passes each error to the affected callers."""
         try:
             while self._waiting:
                 end = self._batch_end()
                 batch, self._waiting = self._waiting[:end], self._waiting[end:]
-                # A caller that gave up before its job left does not want it any more.
+                # Drop the jobs of callers that were cancelled before sending.
                 batch = [item for item in batch if not item.accepted.done()]
                 if batch:
                     await self._send_batch(batch)
@@ -290,17 +302,18 @@ class Submitter:
     def _batch_end(self) -> int:
         first = [item.job for item in self._waiting[:COALESCE_JOBS_MAX]]
         end = _chunk_end(first, 0, COALESCE_JOBS_MAX, self._transport.part_bytes_max)
-        if self._away_since < math.inf:  # who has come much later goes on for longer
-            latest = self._waiting[0].since + self._transport.patience_seconds * ALIKE_SHARE
+        # Later calls have more retry time left, so they go in another batch.
+        if self._outage_since < math.inf:
+            latest = self._waiting[0].since + self._transport.patience_seconds * RETRY_TOLERANCE
             while self._waiting[end - 1].since > latest:
                 end -= 1
         return end
 
     def _give_up(self, trouble: str) -> None:
-        """Nothing is sent any more for those who have waited for as long as a lone call would."""
-        patience_seconds = self._transport.patience_seconds * (1 - ALIKE_SHARE)
+        """Fails the queued calls whose retry time is used up, without sending their jobs."""
+        patience_seconds = self._transport.patience_seconds * (1 - RETRY_TOLERANCE)
         latest = asyncio.get_running_loop().time() - patience_seconds
-        if self._away_since > latest:
+        if self._outage_since > latest:
             return
         count = sum(1 for item in self._waiting if item.since <= latest)
         given_up, self._waiting = self._waiting[:count], self._waiting[count:]
@@ -311,26 +324,26 @@ class Submitter:
     async def _send_batch(self, batch: Sequence[_Waiting]) -> None:
         outcome: list[Any]
         began_at = asyncio.get_running_loop().time()
-        waited_seconds = max(0.0, began_at - max(batch[0].since, self._away_since))
+        waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))
         try:
             jobs = [item.job for item in batch]
             ids, errors = await _post_readable(self._transport, jobs, waited_seconds)
-            self._away_since = math.inf
+            self._outage_since = math.inf
             refused = QuorateError("the node gave neither an id nor an error for this job")
             outcome = [
                 errors.get(index, refused if job_id is None else job_id)
                 for index, job_id in enumerate(ids)
             ]
         except Exception as error:
-            if isinstance(error, PayloadTooLarge) and _is_cut(
+            if isinstance(error, PayloadTooLarge) and _shrink_requests(
                 self._transport, [item.job for item in batch]
             ):
                 self._waiting = [*batch, *self._waiting]
                 return
-            told = ClosedMeanwhile() if type(error) is ClientClosed else error
-            outcome = [told] * len(batch)
+            failure = ClosedMeanwhile() if type(error) is ClientClosed else error
+            outcome = [failure] * len(batch)
             if isinstance(error, Unavailable):
-                self._away_since = min(self._away_since, began_at)
+                self._outage_since = min(self._outage_since, began_at)
                 self._give_up(str(error))
         except asyncio.CancelledError:
             for item in batch:

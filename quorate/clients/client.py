@@ -1,6 +1,6 @@
-"""The whole HTTP API as an async Python object, one attribute per resource.
+"""`Client`, the async client of the HTTP API, with one attribute per resource.
 
-Adds nothing of its own but failover, idempotency keys and coalescing of submissions.
+The client adds failover, idempotency keys and batching of submissions to the plain API.
 """
 
 from __future__ import annotations
@@ -68,21 +68,26 @@ _HOME = {
 
 
 class Client:
-    """Everything the HTTP API offers. Use it as an async context manager or call `close`. It may be
-    used from any number of event loops, also in threads side by side.
+    """The async client of the HTTP API.
 
-    `nodes`: base URLs as a list or comma string; default QUORATE_NODES, then the local ports.
-    `retry_seconds`: how long a call survives a cluster that is away or has no leader; default 30,
-    and 2 where a web server's process asks.
-    `consistency`: how fresh reads are that name no level themselves: "stale" (what the asked node
-    has), "leader" (the server's default) or "linearizable" (all that was acknowledged before).
-    `follow_members`: False for a client that shall ask the given nodes and no others, ever; else it
-    also remembers the members that the cluster names, so that all machines may be replaced.
-    `key`: where the cluster asks for one; default QUORATE_KEY, then the file QUORATE_KEY_FILE.
-    `large_outputs`: where they lie, and large payloads go; default QUORATE_LARGE_OUTPUTS.
+    Use it as an async context manager, or call `close`. One client can be used from several event
+    loops and threads.
+
+    Args:
+        nodes: Base URLs, as a list or a comma-separated string. Defaults to QUORATE_NODES, then to
+            the local ports.
+        retry_seconds: How long a call retries while the cluster is unreachable or has no leader.
+            Defaults to 30, or to 2 in a web server's process.
+        consistency: The default for reads: "stale" (the contacted node's state), "leader" (the
+            server's default) or "linearizable" (includes every acknowledged write).
+        follow_members: Whether to discover the cluster's current members. If False, the client only
+            ever contacts `nodes`.
+        key: The API key. Defaults to QUORATE_KEY, then to the file named by QUORATE_KEY_FILE.
+        large_outputs: The URL of the store for large outputs and payloads. Defaults to
+            QUORATE_LARGE_OUTPUTS.
     """
 
-    # Made at their first use: a program needs few of them, and each takes memory and time.
+    # These resources are created on first use, to save memory and import time.
     access: Access
     schedules: Schedules
     calendars: Calendars
@@ -110,7 +115,7 @@ class Client:
     clock: ClusterClock
     overload: Overload
 
-    has_outbox = True  # a client in memory has none: it keeps what is submitted at once
+    has_outbox = True  # False for the in-memory client, which stores submissions at once.
 
     def __init__(
         self,
@@ -143,7 +148,7 @@ class Client:
         self._blocking_waiter = BlockingWaiter(self._waiters.get, self.jobs.get)
         self._submitters = PerLoop(lambda: Submitter(self.transport))
 
-    if not TYPE_CHECKING:  # which knows all attributes there are
+    if not TYPE_CHECKING:  # Type checkers use the annotations above.
 
         def __getattr__(self, name: str) -> Any:
             kind = Client.__annotations__.get(name)
@@ -160,7 +165,7 @@ class Client:
 
     @property
     def waiter(self) -> Waiter | BlockingWaiter:
-        """Of the running event loop, or of blocking calls."""
+        """The object that waits for results, for the running event loop or for blocking calls."""
         return self._blocking_waiter if is_blocking() else self._waiters.get()
 
     async def __aenter__(self) -> Self:
@@ -176,11 +181,17 @@ class Client:
     async def submit(
         self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]
     ) -> Handle[Any]:
-        """Submits one job by task name; concurrent calls share requests."""
+        """Submits a job of the task `name` and returns its handle. Concurrent calls are batched.
+
+        Raises:
+            PayloadInvalid: The payload cannot be encoded as JSON.
+            ValidationError: The cluster rejects an option.
+            Unavailable: The cluster did not respond within the retry time.
+        """
         return await self.submit_request(job_request(name, payload, options))
 
     async def submit_request(self, request: JobRequest) -> Handle[Any]:
-        """Submits a prepared request, coalesced like `submit`."""
+        """Submits a prepared `JobRequest` and returns its handle. See `submit`."""
         (sent,) = await self._large_payloads.stored((request,))
         with submitting((sent,)):
             if is_blocking():
@@ -193,7 +204,11 @@ class Client:
         return Handle(self, job_id, is_new=is_new(job_id))
 
     async def submit_many(self, requests: Sequence[JobRequest]) -> list[Handle[Any]]:
-        """Submits many in one round trip. BatchRefused if some were refused."""
+        """Submits many jobs in as few requests as possible, and returns their handles in order.
+
+        Raises:
+            BatchRefused: Some jobs were refused. The error lists the ids of the accepted jobs.
+        """
         sent = await self._large_payloads.stored(requests)
         with submitting(sent):
             try:
@@ -206,16 +221,17 @@ class Client:
         return [Handle(self, job_id, None, type(job_id) is not Existing) for job_id in ids]
 
     def handle(self, job_id: str) -> Handle[Any]:
-        """A handle for a job known by its id."""
+        """Returns a handle for an existing job, without contacting the cluster."""
         return Handle(self, job_id)
 
     async def cluster(self, *, consistency: Consistency | None = None) -> dict[str, Any]:
-        """Members, leader, term and health, as the asked node sees them unless told otherwise."""
+        """Returns the cluster's members, leader, term and health. By default this is the view of
+        the contacted node."""
         params = {"consistency": consistency}
         return dict(await self.transport.json("GET", "/v1/cluster", params=params))
 
     async def transfer_leadership(self, to: str | None = None) -> dict[str, Any]:
-        """Hands leadership to `to`, or to the most advanced follower."""
+        """Transfers leadership to the node `to`, or to the most up-to-date follower."""
         answer = await self.transport.json(
             "POST",
             "/v1/cluster/transfer",
@@ -226,14 +242,18 @@ class Client:
         return dict(answer or {})
 
     async def upgrade(self, to: int | None = None, *, dry_run: bool = False) -> dict[str, Any]:
-        """Raises the feature level, for good: to `to`, or as far as any node's release knows.
-        Conflict, with every reason, unless all nodes are connected and know it."""
+        """Raises the feature level to `to`, or to the highest level that any node supports. This
+        cannot be undone.
+
+        Raises:
+            Conflict: A node is disconnected or does not support the level.
+        """
         body = UpgradeRequest(to, dry_run)
         return dict(
             await self.transport.json("POST", "/v1/cluster/upgrade", body, replayable=False)
         )
 
     async def stats(self, *, consistency: Consistency | None = None) -> dict[str, Any]:
-        """Counts by status and queue."""
+        """Returns job counts by status and by queue."""
         params = {"consistency": consistency}
         return dict(await self.transport.json("GET", "/v1/stats", params=params))

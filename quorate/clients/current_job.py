@@ -36,7 +36,7 @@ CURRENT: ContextVar[Callable[[], RunningJob]] = ContextVar("quorate_current")
 
 @contextmanager
 def waiting_for_others() -> Iterator[None]:
-    """A job that waits for another one here takes no slot meanwhile; others are not concerned."""
+    """Frees the current job's worker slot during the block. Does nothing outside a job."""
     get_context = CURRENT.get(None)
     if get_context is None:
         yield
@@ -50,7 +50,8 @@ def waiting_for_others() -> Iterator[None]:
 
 
 def comes_first() -> bool:
-    """Whether what is submitted here has to be urgent. Where many jobs wait for others, ever more
-    like them would begin before what they wait for, until they hold all slots."""
+    """Returns whether jobs submitted from here need top priority, because many jobs on this worker
+    are waiting for other jobs. Otherwise more parents would start before the children, until the
+    parents held all slots."""
     get_context = CURRENT.get(None)
     return get_context is not None and get_context().is_crowded

@@ -1,7 +1,7 @@
-"""Durations and instants as people write them, turned into what the wire wants.
+"""Converts the durations and timestamps that users pass into the API's formats.
 
-Accepts seconds, timedelta or "1h30m" (`parsing` has all spellings); refuses negative values and
-naive datetimes, because a silently assumed time zone is a job that runs at the wrong hour.
+A duration is seconds, a timedelta or a string such as "1h30m". Naive datetimes are rejected,
+because guessing a time zone would run a job at the wrong hour.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Duration = int | float | str | timedelta
 
 
 def to_seconds(value: Duration) -> float:
-    """Seconds as a float. ValueError for anything negative, infinite or unreadable."""
+    """Converts a duration to seconds. Raises ValueError if it is negative, infinite or invalid."""
     seconds = signed_seconds(value)
     if not 0 <= seconds < float("inf"):
         raise ValueError(f"a duration must be finite and not negative, not {value!r}")
@@ -24,7 +24,7 @@ def to_seconds(value: Duration) -> float:
 
 
 def signed_seconds(value: Duration) -> float:
-    """The same where a moment that has passed makes sense, too."""
+    """Converts a duration to seconds, and allows negative values."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
@@ -35,8 +35,7 @@ def signed_seconds(value: Duration) -> float:
 
 
 def pause_seconds(value: Duration) -> float:
-    """From now on; a text may also be what a server has said by `Retry-After`, which is a date at
-    times."""
+    """Converts a duration, or a `Retry-After` header value such as a date, to seconds from now."""
     try:
         return signed_seconds(value)
     except ValueError:
@@ -47,7 +46,7 @@ def pause_seconds(value: Duration) -> float:
 
 
 def to_rfc3339(value: datetime | str) -> str:
-    """An instant in RFC 3339 UTC with milliseconds. ValueError for a datetime without a zone."""
+    """Formats a timestamp as RFC 3339 in UTC. Raises ValueError for a naive datetime."""
     if isinstance(value, str):
         value = parse_moment(value)
     if value.tzinfo is None:

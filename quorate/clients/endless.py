@@ -1,5 +1,8 @@
-"""A job that waits for another one, or for a lock, says so after a moment. The cluster refuses a
-wait that would be for ever, as what is waited for needs something of the job itself."""
+"""The client side of deadlock detection.
+
+A job that waits for a job, a workflow or a lock reports the wait to the cluster after one second.
+The cluster rejects a wait that can never end because its target depends on the waiting job.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,13 @@ FIRST_SECONDS = 1.0  # most waits are over by then
 PAUSE_SECONDS_MAX = 60.0
 REFUSALS = (Deadlock.code, TooManyWaiting.code)
 
-# The owners of the locks that were taken around this point, as the cluster knows them.
+# The owner names of the enclosing lock blocks.
 LOCK_OWNERS: ContextVar[tuple[str, ...]] = ContextVar("quorate_lock_owners", default=())
 
-_told_ends: set[asyncio.Task[None]] = set()  # the loop keeps no task alive
+_end_reports: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
-async def _tell(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
+async def _report_wait(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
     try:
         await transport.request(
             "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode(body)
@@ -37,40 +40,41 @@ async def _tell(transport: Transport, context: RunningJob, body: WaitsRequest) -
     except ValidationError:
         if not body.keeps_slot:
             raise
-        await _tell(transport, context, replace(body, keeps_slot=False))  # for an older node
+        # Older nodes lack this field.
+        await _report_wait(transport, context, replace(body, keeps_slot=False))
 
 
 @asynccontextmanager
 async def unless_endless(
     transport: Transport, timeout: Duration | None, **awaited: str
 ) -> AsyncIterator[None]:
-    """Ends what is awaited inside if that would never come, with the refusal as a Conflict. Outside
-    of jobs nothing is told, nor of a wait with a timeout, which ends by itself."""
+    """Reports the wait inside the block to the cluster, and interrupts it with a Conflict if the
+    cluster finds a deadlock. Does nothing outside a job, or if the wait has a timeout."""
     get_context = CURRENT.get(None)
     if get_context is None or timeout is not None:
         yield
         return
     await on_loop()
     limit, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
-    is_told = False
+    is_reported = False
 
-    async def tell(*, is_over: bool = False) -> None:
+    async def report(*, is_over: bool = False) -> None:
         body = WaitsRequest(
             **awaited, lock_owners=[*LOCK_OWNERS.get()], attempt=context.attempt,
             keeps_slot=context.keeps_slot, is_over=is_over,
         )  # fmt: skip
-        await _tell(transport, context, body)
+        await _report_wait(transport, context, body)
 
     async def watch() -> None:
-        nonlocal is_told
+        nonlocal is_reported
         pause = FIRST_SECONDS
         while True:
-            is_told = True
+            is_reported = True
             try:
-                await tell()
+                await report()
             except Unavailable:
                 pass
-            except QuorateError as error:  # the attempt is over, or the node of an older release
+            except QuorateError as error:  # The attempt has ended, or the node is too old.
                 if isinstance(error, Conflict) and error.code in REFUSALS:
                     refusals.append(error)
                     limit.reschedule(0.0)
@@ -78,9 +82,9 @@ async def unless_endless(
             await asyncio.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
-    async def tell_end() -> None:
+    async def report_end() -> None:
         with suppress(QuorateError):
-            await tell(is_over=True)
+            await report(is_over=True)
 
     watching: list[asyncio.Task[None]] = []
     loop = asyncio.get_running_loop()
@@ -98,7 +102,7 @@ async def unless_endless(
             raise refusals[0] from None
         raise
     finally:
-        if is_told and not refusals:
-            task = loop.create_task(tell_end())
-            _told_ends.add(task)
-            task.add_done_callback(_told_ends.discard)
+        if is_reported and not refusals:
+            task = loop.create_task(report_end())
+            _end_reports.add(task)
+            task.add_done_callback(_end_reports.discard)

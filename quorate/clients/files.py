@@ -1,6 +1,6 @@
-"""Files that appear whole or not at all, that only their owner can read, and that stay.
+"""Helpers that write files atomically, durably and with restricted permissions.
 
-A power failure keeps of a new file what was synced, and its name only if its folder was.
+A new file survives a power failure only if both the file and its directory were synced.
 """
 
 from __future__ import annotations
@@ -15,20 +15,21 @@ NO_SYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EACCES, errno.EPERM})
 
 
 class NewFile:
-    """Write to `file`, then `publish`: without that nothing is left at the end of the block."""
+    """Writes a file atomically. Write to `file`, then call `publish`. Leaving the block without
+    `publish` discards the data."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.part = path.with_name(path.name + ".part")
 
     def __enter__(self) -> Self:
-        self.part.unlink(missing_ok=True)  # whoever may read that one could read this one
+        self.part.unlink(missing_ok=True)  # A leftover file may have wider permissions.
         descriptor = os.open(self.part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         self.file: BinaryIO = os.fdopen(descriptor, "wb")
         return self
 
     def publish(self) -> None:
-        """Durable when it returns. Raises OSError."""
+        """Syncs the file and renames it into place. Raises OSError."""
         self.file.flush()
         os.fsync(self.file.fileno())
         self.part.replace(self.path)
@@ -42,7 +43,7 @@ class NewFile:
 
 
 def create(path: Path, content: bytes, mode: int) -> None:
-    """Durable when it returns. OSError if it exists, or cannot be written."""
+    """Creates and syncs a new file. Raises OSError if it exists or cannot be written."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
@@ -52,7 +53,7 @@ def create(path: Path, content: bytes, mode: int) -> None:
 
 
 def make_folder(path: Path) -> None:
-    """With those above it; durable when it returns."""
+    """Creates a directory and its missing parents, and syncs them."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     path.mkdir(parents=True, exist_ok=True)
     for folder in reversed(missing):
@@ -60,8 +61,8 @@ def make_folder(path: Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Makes the names in it durable, where the file system can and this user may: a folder that may
-    be written but not read, or a mount that knows no such thing, takes files all the same."""
+    """Syncs a directory's entries. Does nothing if the directory is write-only or the file system
+    cannot sync directories."""
     descriptor = -1
     try:
         descriptor = os.open(folder, os.O_RDONLY)

@@ -1,7 +1,7 @@
-"""Values of types that msgspec does not know, on their way to JSON and back: pydantic models,
-subclasses of the plain types, texts that are translated when they are read, addresses, forms.
+"""JSON conversion for types that msgspec does not support: pydantic models, subclasses of built-in
+types, lazy translations, URLs, IP addresses and forms.
 
-Neither pydantic nor Django has to be installed; they are looked for only where they are loaded.
+pydantic and Django are optional, and are used only if the program has imported them.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def _plain_datetime(value: datetime) -> datetime:
     )  # fmt: skip
 
 
-# msgspec knows these, but not their subclasses. Each is made plain by the method of the plain type:
-# what a subclass says of itself may be another subclass.
+# msgspec supports these types, but not their subclasses. The conversion uses the base type's
+# method, because an overridden method may return another subclass.
 _PLAIN: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__),
     (int, int.__int__),
@@ -50,7 +50,7 @@ _PLAIN: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 )
 
 
-# Of these modules, the types whose text says all; not those that hide what they hold.
+# Module -> name prefixes of the types that `str` converts without loss. Secret types are excluded.
 _TEXTS = {
     "ipaddress": ("IPv4", "IPv6"),
     "pydantic.networks": ("",),
@@ -60,8 +60,8 @@ _TEXTS = {
 
 
 def to_plain(value: Any) -> Any:
-    """What msgspec can write of it. TypeError for what has no JSON form."""
-    kind = type(value)  # a lazy object says that it is an instance of what it stands for
+    """Converts a value to a type that msgspec can encode. Raises TypeError if there is none."""
+    kind = type(value)  # A lazy proxy would fool `isinstance`.
     for plain_kind, plain in _PLAIN:
         if issubclass(kind, plain_kind):
             return plain(value)
@@ -79,21 +79,22 @@ def to_plain(value: Any) -> Any:
     if django is not None and isinstance(value, django.Promise):  # of gettext_lazy
         return str(value)
     if isinstance(value, (Generator, AsyncGenerator)):
-        raise TypeError("a generator has not run yet: give a list of what it yields")
+        raise TypeError("a generator cannot be written as JSON: pass a list of its items instead")
     raise TypeError(f"a value of type {kind.__name__} cannot be written as JSON")
 
 
 @cache
 def _warn_of_stars(model: str) -> None:
     logger.warning(
-        "%s has a SecretStr, of which pydantic writes stars, and the task gets no more than these: "
-        "write it with a field_serializer, or let the task look it up",
+        "%s has a SecretStr, which pydantic serialises as asterisks, so the task will "
+        "not receive its value. Add a field_serializer, or let the task look the secret "
+        "up",
         model,
     )
 
 
 def _is_text(kind: type) -> bool:
-    """Whether all that there is to a value is what `str` makes of it, and `kind` of that."""
+    """Returns whether values of `kind` can be converted to a string and back without loss."""
     return kind.__name__.startswith(_TEXTS.get(kind.__module__, ()))
 
 
@@ -108,7 +109,7 @@ def is_pydantic_model(annotation: Any) -> bool:
 
 
 def has_pydantic_model(annotation: Any, seen: frozenset[Any] = frozenset()) -> bool:
-    """Whether one is anywhere in a type like `list[Order | Refund]`, or in a dataclass."""
+    """Returns whether a type, such as `list[Order]` or a dataclass, contains a pydantic model."""
     if is_pydantic_model(annotation):
         return True
     parts = list(typing.get_args(annotation))
@@ -119,7 +120,7 @@ def has_pydantic_model(annotation: Any, seen: frozenset[Any] = frozenset()) -> b
 
 
 class ModelError(ValueError):
-    """What pydantic says, in a line; `place` is where inside of the model."""
+    """The first error of a pydantic validation. `place` is the field's path in the model."""
 
     def __init__(self, error: Any) -> None:
         first = error.errors()[0]
@@ -129,8 +130,8 @@ class ModelError(ValueError):
 
 @cache
 def pydantic_reader(annotation: Any) -> Callable[[bytes], Any]:
-    """From JSON text to what pydantic makes of it; raises ModelError. A model is written with the
-    names of its fields, so it is read by them even where it has other names for the outside."""
+    """Returns a function that validates JSON with pydantic and raises ModelError. Models are
+    encoded by field name, so the function accepts field names as well as aliases."""
     import pydantic
 
     adapter = pydantic.TypeAdapter[Any](annotation)
@@ -147,7 +148,7 @@ def pydantic_reader(annotation: Any) -> Callable[[bytes], Any]:
 
 
 def from_plain(kind: type, value: Any) -> Any:
-    """A value of that type. What is none yet is refused by msgspec afterwards."""
+    """Converts parsed JSON to `kind`. Returns other values unchanged, for msgspec to reject."""
     if is_pydantic_model(kind):
         return pydantic_reader(kind)(msgspec.json.encode(value))
     if isinstance(value, str) and (issubclass(kind, PurePath) or _is_text(kind)):
@@ -156,7 +157,7 @@ def from_plain(kind: type, value: Any) -> Any:
 
 
 def told_of(error: Exception) -> str:
-    """A decoder's message, with the whole way to the place that it is about."""
+    """Returns a decoding error's message, with the full path to the invalid field."""
     text, cause = str(error), error if isinstance(error, ModelError) else error.__cause__
     if not isinstance(cause, ModelError):
         return text

@@ -1,6 +1,6 @@
-"""A reference to one submitted job: its id and the ways to follow it.
+"""`Handle`, a reference to a submitted job.
 
-Holds no state of the job; every question goes to the cluster, so a handle never lies.
+A handle caches no job state. Every method asks the cluster.
 """
 
 from __future__ import annotations
@@ -36,21 +36,26 @@ if TYPE_CHECKING:
     from .client import Client
     from .resources.events import JobEvent
 else:
-    Client = Any  # for who asks what `Handle` is made of
+    Client = Any  # Lets the annotations of `Handle` be resolved at run time.
 
 R = TypeVar("R")
 T = TypeVar("T")
-WAIT_SECONDS = 20.0  # of one blocking request
-FIRST_LOOK_SECONDS = 1.0  # then it is looked whether anybody can take the job
+WAIT_SECONDS = 20.0  # The length of one long poll.
+# The first poll is short, to notice early that no worker can take the job.
+FIRST_LOOK_SECONDS = 1.0
 
 logger = logging.getLogger("quorate")
 
 
 class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
-    """One submitted job. R is what its task returns. `is_new`: whether this submission created it,
-    or found it under its `key`; None for a handle that was made from an id."""
+    """A reference to a submitted job. `R` is the return type of its task.
 
-    # A struct, as thousands are made at once: in C, and the garbage collector looks at none.
+    Attributes:
+        is_new: True if the submission created the job, False if it found an existing job with the
+            same `key`, and None for a handle that was made from an id.
+    """
+
+    # Thousands of handles are created at once. A Struct is built in C and skips garbage collection.
     client: Client
     job_id: str
     convert: Callable[[Any], R] | None = None
@@ -58,40 +63,45 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
     @property
     def id(self) -> str:
-        """Of the job."""
+        """The job's id."""
         return str(self.job_id)
 
     def __repr__(self) -> str:
         return f"<Handle of job {self.id}>"
 
     def reading(self, convert: Callable[[Any], T]) -> Handle[T]:
-        """The same job, whose result is read by `convert`."""
+        """Returns a handle for the same job that passes the result through `convert`."""
         return Handle(self.client, self.id, convert, self.is_new)
 
     async def job(self, *, consistency: Consistency | None = None) -> JobView:
-        """The job as it is now."""
+        """Fetches the job's current state."""
         return await self.client.jobs.get(self.id, consistency=consistency)
 
     async def status(self, *, consistency: Consistency | None = None) -> str:
-        """pending, running, completed, failed, cancelled or skipped."""
+        """Returns the status: pending, running, completed, failed, cancelled or skipped."""
         return (await self.job(consistency=consistency)).status
 
     async def why(self) -> Why:
-        """What keeps the job from starting, or why it ran when it did."""
+        """Explains why the job has not started, or why it started when it did."""
         return await self.client.jobs.why(self.id)
 
     def events(self) -> AsyncIterator[JobEvent]:
-        """State, progress and log lines as they come, to the end of the job."""
+        """Yields status changes, progress and log lines live, until the job ends."""
         return self.client.jobs.events(self.id)
 
     def stream(self, *, step: Name | None = None, only_new: bool = False) -> Stream[R]:
-        """`async for piece in job.stream()`: what the job gives to `ctx.send`, from the first piece
-        on, each once and in order. Ends with the job, and raises like `result` if it has failed;
-        then `stream.result` is what the task returned.
+        """Streams the values that the job passes to `ctx.send`, each once and in order.
 
-        A `Restart` comes in between when a step, or the whole job, begins again: forget what it has
-        sent. A `Gap`: no node has the next pieces any more. `step`: only what this one sends.
-        `only_new`: nothing that was sent before."""
+        Use it as `async for piece in job.stream()`. The loop ends with the job, and raises like
+        `result` if the job failed. Afterwards `stream.result` is the task's return value.
+
+        The stream yields a `Restart` when a step or the job runs again: discard what it sent
+        before. It yields a `Gap` when some values are no longer stored on any node.
+
+        Args:
+            step: Yield only the values that this step sends.
+            only_new: Skip the values that were sent before this call.
+        """
         return Stream(self, self.client.transport, step, only_new=only_new)
 
     async def send(
@@ -150,18 +160,27 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
     @overload
     async def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
     async def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
-        """The latest value of `ctx.publish(name, ...)`, or None if there is none after `wait`."""
+        """Returns the latest value of `ctx.publish(name, ...)`, or None if there is none after
+        waiting for `wait`."""
         return await self.client.messages.state(self.id, name, returns, wait=wait)
 
     async def cancel(self) -> JobView:
-        """Cancels the job; a running one is really stopped. Conflict if it is finished."""
+        """Cancels the job, and stops it if it is running. Raises Conflict if it has finished."""
         return await self.client.jobs.cancel(self.id)
 
     async def wait(self, timeout: Duration | None = None) -> JobView:
-        """The finished job, whatever its end. ResultTimeout after `timeout` (None: never).
+        """Waits until the job has finished, successfully or not, and returns the job.
 
-        A job that no worker can take is a warning in the log, with what would help. A job that
-        waits without a timeout for one which needs its own end gets Deadlock, or TooManyWaiting."""
+        Logs a warning if no worker can take the job.
+
+        Args:
+            timeout: The longest time to wait. None means no limit.
+
+        Raises:
+            ResultTimeout: The job has not finished within `timeout`.
+            Deadlock: The caller is a job without a timeout, and this job depends on the caller.
+            TooManyWaiting: The caller is a job, and waiting jobs occupy all capacity.
+        """
         if CURRENT.get(None) is None:  # Outside of jobs, no wait can cause a deadlock.
             return await self._wait(timeout)
         with waiting_for_others(), awaited(self.client.jobs.cancel_many, self.id):
@@ -171,7 +190,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             except Conflict as error:
                 if error.code != TooManyWaiting.code:
                     raise
-                if self.is_new:  # nobody else waits for it, and it could go on without end
+                if self.is_new:  # Nobody else waits for the job, and it could recurse for ever.
                     with suppress(QuorateError):
                         await self.cancel()
                 raise self._failure(error.message, TooManyWaiting.__name__, 0) from None
@@ -193,32 +212,39 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             if view.finished:
                 return view
             if view.reason == "no_worker" and seconds > 0 and not (trouble or is_crowded):
-                trouble = await self._tell_trouble(view)
+                trouble = await self._explain_no_worker(view)
             if give_up_at is not None and now() >= give_up_at:
                 why = trouble or view.reason or ""
                 raise ResultTimeout(f"job {self.id} is still {view.status}{why and f': {why}'}")
             longest = WAIT_SECONDS
 
-    async def _tell_trouble(self, view: JobView) -> str:
-        """What keeps workers from taking the job; told once for each task."""
+    async def _explain_no_worker(self, view: JobView) -> str:
+        """Returns why no worker can take the job, and logs the reason once per queue and task."""
         try:
             why = (await self.why()).explanation
-        except QuorateError:  # an older release cannot tell
+        except QuorateError:  # Older nodes have no `why` route.
             why = f"no worker serves queue {view.queue} and runs {view.name}"
         if self.client.waiter.is_news(view.queue, view.name):
             logger.warning("job %s (%s) waits: %s", self.id, view.name, why)
         return why
 
     async def result(self, timeout: Duration | None = None) -> R:
-        """What the task returned.
+        """Waits for the job and returns its task's return value.
 
-        Raises JobFailed, JobCancelled or JobSkipped for another end, ResultTimeout after
-        `timeout`, AccessDenied if it is not for this key.
+        Args:
+            timeout: The longest time to wait. None means no limit.
+
+        Raises:
+            JobFailed: The job failed and has no retries left.
+            JobCancelled: The job was cancelled.
+            JobSkipped: The job was skipped.
+            ResultTimeout: The job has not finished within `timeout`.
+            AccessDenied: The API key may not read results.
         """
         return await self.result_in(await self.wait(timeout))
 
     async def result_in(self, view: JobView) -> R:
-        """The same of a job that has ended so."""
+        """Returns the result of the finished job `view`, or raises as `result` does."""
         if view.status == "cancelled":
             raise JobCancelled(self.id)
         if view.status == "skipped":
@@ -235,7 +261,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
 
 def reading_by(convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:
-    """`reading` for handles that nobody has yet."""
+    """Sets the result converter of new handles in place, without the copy that `reading` makes."""
     for handle in handles:
         handle.convert = convert
     return handles

@@ -1,8 +1,8 @@
-"""Threads for plain functions: as many as have run at the same time, and not one more.
+"""A thread pool for synchronous functions that never has more threads than its peak concurrency.
 
-Libraries keep things by thread, such as a connection to a database, so a thread too many is a
-connection too many. A ThreadPoolExecutor starts one whenever a function has ended but its thread
-does not wait yet. At the end of the program it also refuses calls before the worker has stopped.
+Libraries keep a database connection per thread, so a spare thread wastes a connection.
+ThreadPoolExecutor starts a spare thread if a finished thread is not idle yet. At interpreter exit
+it also refuses calls before the worker has stopped.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Call = tuple[Future, Callable[[], Any], Future | None]  # the arguments of `JobT
 
 
 class JobThread(threading.Thread):
-    """Of a function that it was given, not one that the function has started."""
+    """A thread of the pool. The class distinguishes it from threads that a task starts itself."""
 
     # What the caller of the running function awaits. Durable functions look for this future to
     # tell whether their job is idle.
@@ -27,8 +27,8 @@ class JobThread(threading.Thread):
 
 
 class JobThreads:
-    """For one event loop. No function ever waits for another one's thread, unless there are
-    `threads_max`.
+    """The thread pool of one event loop. A call waits for a thread only if `threads_max` is
+    reached.
 
     Waking a thread costs more than a short function. So only one thread is woken at a time, and it
     wakes the next one only if it leaves calls in the queue. The thread that ran last is woken
@@ -77,7 +77,7 @@ class JobThreads:
             thread.ended = call[2] or call[0]
             self._answer(*call)
             thread.ended = None
-            del call  # what a job has used is free before the next one comes
+            del call  # Free the job's memory before waiting for the next call.
 
     def _next(self, woken: threading.Lock) -> Call | None:
         """Blocks until there is a call. Returns None when the thread is to end."""
@@ -101,16 +101,16 @@ class JobThreads:
         error: BaseException | None = None
         try:
             value = function()
-        except BaseException as raised:  # whatever it is, the job ends with it
+        except BaseException as raised:  # Any exception becomes the call's outcome.
             error = raised
         try:
-            ended.get_loop().call_soon_threadsafe(self._tell, ended, value, error, waiter)
+            ended.get_loop().call_soon_threadsafe(self._set_outcome, ended, value, error, waiter)
         except RuntimeError:  # the event loop is closed: nobody waits
             pass
         finally:
             error = None  # its traceback holds this frame
 
-    def _tell(
+    def _set_outcome(
         self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
     ) -> None:
         self._running -= 1
@@ -124,7 +124,7 @@ class JobThreads:
             ended.set_exception(error)
 
     def close(self) -> None:
-        """Threads end with what they run. One whose function does not end is left behind."""
+        """Lets each thread exit after its current function. Does not wait for the threads."""
         with self._lock:
             self._is_closed = True
             while self._idle:
@@ -132,8 +132,8 @@ class JobThreads:
 
 
 async def run_apart(function: Callable[[], T]) -> T:
-    """Its result, from a thread of its own: unlike for those of `asyncio.to_thread`, a program that
-    ends does not wait for it."""
+    """Runs a function in a new daemon thread and returns its result. Unlike with
+    `asyncio.to_thread`, the program can exit while the function runs."""
     threads = JobThreads()
     ended = threads.run(function)
     threads.close()

@@ -1,11 +1,12 @@
-"""Outputs and payloads that are too large for the cluster lie in a store, and it has a reference:
+"""Stores outputs and payloads that are too large for the cluster in an external store.
+
+The cluster holds only a reference (claim check), which readers replace with the value:
 
     {"$stored": "s3://bucket/outputs/17-1-<32 hex digits>.json", "bytes": 6291456}
 
-Whoever gets one sees the value itself. Payloads come from whoever may submit, so nothing is read
-but what workers and clients have written below the own address, and nobody can guess the names
-there. A file is never changed, and workers remove it once its jobs are forgotten: see
-`worker.store_sweep`.
+References in payloads are untrusted. So only files with unguessable Quorate names are read, and
+only under the configured URL. Files are immutable. `worker.store_sweep` deletes a file once the
+cluster has forgotten its jobs.
 """
 
 from __future__ import annotations
@@ -32,18 +33,18 @@ from .uploads import is_address, without_credentials
 
 T = TypeVar("T")
 
-STORED_BYTES_MAX = 1 << 30  # of one output, and of all that a payload refers to
+STORED_BYTES_MAX = 1 << 30  # The limit for one output, and for all references of one payload.
 STORED = "$stored"
 MARK = b'"$stored"'  # in every payload that has a reference
 LOCAL = ("file", "local")
-EXTRA = "it needs pip install 'quorate[stores]' and the package for such addresses"
+EXTRA = "run pip install 'quorate[stores]' and install the fsspec package for this URL scheme"
 
 _REFERENCE = re.compile(
     rb'\{\s*"\$stored"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"bytes"\s*:\s*([0-9]{1,12})\s*\}'
 )
 _FIELD = re.compile(rb'(?<!\\)"\$stored"\s*:')
 _PATTERN = frozenset("*?[")
-# Waiting does not help against these.
+# Errors that a retry does not fix.
 _LASTING = (
     FileNotFoundError,
     FileExistsError,
@@ -53,45 +54,47 @@ _LASTING = (
     ImportError,
     ValueError,
 )
-# Nor against these of botocore, which need not be installed.
+# Permanent errors of botocore, by name because botocore is optional.
 _LASTING_NAMES = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
 
 
 class OutputMissing(NonRetryable):
-    """The file of a large output is gone, or is not what was written."""
+    """The file of a large output is missing, or has a different size than its reference says."""
 
     code = "output_missing"
 
 
 class OutputRefused(NonRetryable):
-    """The reference leads to something that no worker has written for this one."""
+    """A reference is malformed, too large, or points outside the configured store."""
 
     code = "output_refused"
 
 
 class OutputElsewhere(QuorateError):
-    """A large output is needed, and nobody has said where they are."""
+    """A large output must be read, but QUORATE_LARGE_OUTPUTS is not set."""
 
     code = "large_outputs_unset"
 
 
 class LargeOutputs:
-    """Those of one address, as fsspec writes it; "" keeps and reads none. All but `load` blocks.
+    """The store for large outputs at one fsspec URL. All methods except `load` block.
 
-    `address`: default QUORATE_LARGE_OUTPUTS."""
+    `address` defaults to QUORATE_LARGE_OUTPUTS. An empty address disables the store.
+    """
 
     def __init__(self, address: str | None = None) -> None:
         if address is None:
             address = bare(os.environ.get("QUORATE_LARGE_OUTPUTS", ""))
         self.address = address
-        self._shown = without_credentials(address).rstrip("/")  # references are read by many
+        # References must not reveal credentials.
+        self._shown = without_credentials(address).rstrip("/")
         self._opened: tuple[Any, str] | None = None
         self._proven: tuple[Any, str] | None = None  # the last one that has worked
         self._opening = threading.Lock()
 
     async def load(self, output: Any, *, is_needed: bool = False) -> Any:
-        """What a job has returned, with large outputs in place of references. Without an address it
-        stays as it is, or, if it `is_needed`, OutputElsewhere says what to set."""
+        """Returns a job's output with each reference replaced by the stored value. If no store is
+        configured, returns the output unchanged, or raises OutputElsewhere if `is_needed`."""
         if not (self.address or is_needed) or not _may_refer(output):
             return output
         return await call_blocking(lambda: self._loaded(output))
@@ -106,18 +109,19 @@ class LargeOutputs:
         return {name: self._loaded(inner) for name, inner in value.items()}
 
     def fill(self, text: bytes) -> bytes:
-        """JSON text with large outputs in place of references; all else in it stays as it is.
+        """Replaces each reference in JSON text with the stored value.
 
-        Raises OutputRefused, OutputMissing, OutputElsewhere, and Unavailable when the store gives
-        no answer."""
+        Raises OutputRefused, OutputMissing, OutputElsewhere, or Unavailable if the store does not
+        respond.
+        """
         found = list(_REFERENCE.finditer(text))
         addresses = [*map(_address, found)]
         if not self.address:
             for address in addresses:
                 if FILE.fullmatch(address.rpartition("/")[2]):
                     raise OutputElsewhere(
-                        f"{address[:500]} is a large output: set QUORATE_LARGE_OUTPUTS to the "
-                        "address that the worker had which wrote it"
+                        f"{address[:500]} is a large output: set QUORATE_LARGE_OUTPUTS to "
+                        "the same address as on the worker that wrote it"
                     )
             return text
         if len(found) != len(_FIELD.findall(text)):
@@ -125,18 +129,18 @@ class LargeOutputs:
                 f'an object with "{STORED}" has to be a reference as workers write it: '
                 f'{{"{STORED}": ADDRESS, "bytes": NUMBER}}'
             )
-        names = [self._name(address) for address in addresses]  # all, before any is read
+        names = [self._name(address) for address in addresses]  # Validate all before reading any.
         sizes = [int(each[2]) for each in found]
         if sum(sizes) > STORED_BYTES_MAX:
-            told = f"large outputs of {sum(sizes)} bytes are too much at a time"
-            raise OutputRefused(f"{told}: {STORED_BYTES_MAX} are allowed")
+            message = f"the referenced large outputs total {sum(sizes)} bytes, which is too much"
+            raise OutputRefused(f"{message}: {STORED_BYTES_MAX} are allowed")
         outputs: dict[str, bytes] = {}
         for name, size in zip(names, sizes, strict=True):
             if name not in outputs:
                 outputs[name] = self._read(name)
             if (found_bytes := len(outputs[name])) != size:
-                told = f"{self._shown}/{name} has {found_bytes} bytes, and not the {size}"
-                raise OutputMissing(f"{told} that its reference names")
+                message = f"{self._shown}/{name} has {found_bytes} bytes, and not the {size}"
+                raise OutputMissing(f"{message} that its reference names")
         parts, at = list[bytes](), 0
         for each, name in zip(found, names, strict=True):
             parts += text[at : each.start()], outputs[name]
@@ -147,7 +151,8 @@ class LargeOutputs:
         folder, _, name = address.rpartition("/")
         if folder != self._shown or not FILE.fullmatch(name):
             raise OutputRefused(
-                f"{address[:200]} is not read: only what workers have written to {self._shown} is"
+                f"{address[:200]} is not read: references may only point to files that "
+                f"workers have written to {self._shown}"
             )
         return name
 
@@ -158,21 +163,21 @@ class LargeOutputs:
         except FileNotFoundError:
             wrote = name.partition("-")[0]
             if wrote == "0":
-                told = f"the large payload {where} is gone: submit it again"
-                raise OutputMissing(told) from None
-            told = f"the large output {where} is gone: job {wrote}, which returned it"
-            raise OutputMissing(f"{told}, has to run again") from None
-        except Exception as error:  # of whatever library stands behind the address
-            raise _trouble(f"the large output {where} cannot be read", error) from error
+                message = f"the large payload {where} is gone: submit it again"
+                raise OutputMissing(message) from None
+            message = f"the large output {where} is gone: job {wrote}, which returned it"
+            raise OutputMissing(f"{message}, has to run again") from None
+        except Exception as error:  # Each storage library has its own exceptions.
+            raise _store_error(f"the large output {where} cannot be read", error) from error
 
     def put(self, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
-        """Durable when it returns the reference. `mark`: see `StoreView`. Raises Unavailable, and
-        QuorateError for what does not pass."""
+        """Stores an output durably and returns its reference. For `mark`, see `StoreView`. Raises
+        Unavailable for a temporary failure and QuorateError for a permanent one."""
         return self._put(output_name(job_id, attempt, mark), output)
 
     def put_payload(self, now: int, payload: bytes, mark: str = "") -> bytes:
-        """The same for (a part of) a payload whose job does not exist yet. `now`: by the clock of
-        the cluster, in seconds."""
+        """Stores a payload, or one field of it, before its job exists, and returns the reference.
+        `now` is the cluster's time in seconds."""
         return self._put(payload_name(now, mark), payload)
 
     def _put(self, name: str, content: bytes) -> bytes:
@@ -180,8 +185,8 @@ class LargeOutputs:
         return msgspec.json.encode({STORED: f"{self._shown}/{name}", "bytes": len(content)})
 
     def mark_used(self, job_id: int, text: bytes) -> None:
-        """Notes that the job refers to the files that this JSON text refers to, so that they stay
-        for as long as it does. Where that fails the cluster is asked later."""
+        """Writes a marker for each file that `text` references, which keeps the file as long as the
+        job exists. Failures are ignored, because the sweep also asks the cluster."""
         for file_id in files_in(text):
             with suppress(QuorateError):
                 self._write(used_name(job_id, file_id), b"")
@@ -189,11 +194,13 @@ class LargeOutputs:
     def _write(self, name: str, content: bytes) -> None:
         try:
             self._ask(lambda files, root: _write_whole(files, root, name, content))
-        except Exception as error:  # as above
-            raise _trouble(f"large outputs cannot be written to {self._shown}", error) from error
+        except Exception as error:
+            raise _store_error(
+                f"large outputs cannot be written to {self._shown}", error
+            ) from error
 
     def require_known(self) -> None:
-        """Raises ValueError for an address that no installed library can write to."""
+        """Raises ValueError if the address is invalid or no installed library supports it."""
         scheme, _, rest = self.address.partition("://")
         if not self.address:
             return
@@ -206,7 +213,7 @@ class LargeOutputs:
             import fsspec
 
             if scheme in ("http", "https"):
-                raise ValueError("nothing can be written there")
+                raise ValueError("HTTP addresses are read-only")
             fsspec.get_filesystem_class(scheme)
         except (ImportError, ValueError) as error:
             raise ValueError(
@@ -214,24 +221,24 @@ class LargeOutputs:
             ) from error
 
     def require_writable(self) -> None:
-        """Writes a little and removes it. Raises as `put`."""
+        """Tests the store by writing and deleting an empty file. Raises as `put` does."""
         name = f"probe-{secrets.token_hex(16)}"
         self._write(name, b"")
-        with suppress(Exception):  # whoever may write need not be allowed to remove
+        with suppress(Exception):  # Permission to delete is optional.
             self._ask(lambda files, root: files.rm_file(f"{root}/{name}"))
 
     def names(self) -> Iterator[str]:
-        """Of all files, as they come. Raises Unavailable and QuorateError."""
+        """Yields the names of all files in the store. Raises Unavailable or QuorateError."""
         try:
             yield from self._ask(_names_in)
         except FileNotFoundError:  # nothing was written so far
             return
-        except Exception as error:  # as above
-            raise _trouble(f"what lies in {self._shown} cannot be told", error) from error
+        except Exception as error:
+            raise _store_error(f"the files in {self._shown} cannot be listed", error) from error
 
     def remove(self, names: Sequence[str]) -> int:
-        """How many of them are gone now. Raises as `names` when none could be removed."""
-        with suppress(Exception):  # then each for itself
+        """Deletes files and returns how many are gone. Raises if none could be deleted."""
+        with suppress(Exception):  # On failure, delete the files one by one.
             self._ask(lambda files, root: _remove_all(files, root, names))
             return len(names)
         removed, trouble = 0, None
@@ -240,26 +247,27 @@ class LargeOutputs:
                 self._ask(partial(_remove, name=name))
             except FileNotFoundError:  # it is gone all the same
                 removed += 1
-            except Exception as error:  # as above
+            except Exception as error:
                 trouble = error
             else:
                 removed += 1
         if trouble is not None and not removed:
-            raise _trouble(f"nothing can be removed from {self._shown}", trouble) from trouble
+            raise _store_error(f"nothing can be removed from {self._shown}", trouble) from trouble
         return removed
 
     def _ask(self, work: Callable[[Any, str], T]) -> T:
-        """`work` with the file system and the folder in it. A connection that was kept may have
-        broken since: then it is done once more with a new one."""
+        """Calls `work(file_system, root)`. If it fails on a cached connection, retries once with a
+        new connection."""
         kept, is_broken = self._opened, False
         if kept is not None and kept is self._proven:
             try:
                 return work(*kept)
             except Exception:
                 is_broken = True
-        # A new one and its first call take half a second of CPU: many threads share both.
+        # Connecting and the first call take half a second of CPU, so only one thread does them.
         with self._opening:
-            works = kept is not None and kept is self._proven and not is_broken  # by now
+            # Another thread may have tested it.
+            works = kept is not None and kept is self._proven and not is_broken
             if is_first := self._opened is kept and not works:
                 import fsspec
 
@@ -278,7 +286,7 @@ class LargeOutputs:
 
 
 def files_in(text: bytes) -> list[str]:
-    """The digits in the names of all files that it refers to."""
+    """Returns the ids of all files that the JSON text references."""
     found = (
         FILE.fullmatch(_address(each).rpartition("/")[2]) for each in _REFERENCE.finditer(text)
     )
@@ -291,8 +299,8 @@ def _address(reference: re.Match[bytes]) -> str:
 
 
 def _names_in(files: Any, root: str) -> Iterable[str]:
-    """There may be a million: where that is possible they come in pages. Other stores tell all, and
-    remember it, which would be wrong the next time."""
+    """Lists the file names, lazily where possible because there may be a million. For other stores,
+    fsspec's listing cache is cleared, because it would go stale."""
     from fsspec.implementations.local import LocalFileSystem
 
     if isinstance(files, LocalFileSystem):
@@ -322,24 +330,24 @@ def _remove(files: Any, root: str, name: str) -> None:
 
 
 def _remove_all(files: Any, root: str, names: Sequence[str]) -> None:
-    """Many stores take a thousand at a time."""
+    """Deletes files with one bulk call."""
     if not _PATTERN.isdisjoint(root):
-        raise NotImplementedError("it would be taken for a pattern")
+        raise NotImplementedError("the folder's name would be read as a glob pattern")
     files.rm([f"{root}/{name}" for name in names])
 
 
 def _may_refer(output: Any) -> bool:
-    """Whether a reference may be in it. Encoding it is the fastest way to look everywhere."""
+    """Returns whether `output` may contain a reference. Encoding is the fastest way to search."""
     if not isinstance(output, dict | list):
         return False
     try:
         return MARK in msgspec.json.encode(output)
-    except (ValueError, OverflowError):  # half a character, or a number of any length
+    except (ValueError, OverflowError):  # A lone surrogate, or a huge integer.
         return True
 
 
 def _write_whole(files: Any, root: str, name: str, content: bytes) -> None:
-    """Where files grow they have another name until they are whole. Buckets are never made."""
+    """Writes a file atomically, through a temporary name on file systems. Creates no buckets."""
     from fsspec.implementations.local import LocalFileSystem
 
     path = f"{root}/{name}"
@@ -356,9 +364,9 @@ def _write_whole(files: Any, root: str, name: str, content: bytes) -> None:
         files.pipe_file(path, content)
 
 
-def _trouble(what: str, error: Exception) -> QuorateError:
-    """In words, not as the error's `repr`: some have a request's headers in them."""
+def _store_error(what: str, error: Exception) -> QuorateError:
+    """Wraps a storage error as permanent or temporary. Avoids `repr`, which can reveal headers."""
     lasts = isinstance(error, _LASTING) or type(error).__name__ in _LASTING_NAMES
     kind = QuorateError if lasts else Unavailable
-    cure = f": {EXTRA}" if isinstance(error, ImportError) else ""
-    return kind(f"{what}: {without_credentials(str(error)) or type(error).__name__}{cure}")
+    hint = f": {EXTRA}" if isinstance(error, ImportError) else ""
+    return kind(f"{what}: {without_credentials(str(error)) or type(error).__name__}{hint}")

@@ -1,7 +1,7 @@
-"""Payloads that the cluster would refuse go to the store for large outputs, and it gets references.
+"""Moves oversized payloads to the store for large outputs, and submits references instead.
 
-Of an object only its large fields go there, so that people still see the small ones, and what the
-cluster adds to a payload finds an object.
+If the payload is an object, only its large fields are moved. The small fields stay visible, and the
+cluster can still add fields.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from .requests import JobRequest
 from .transport import Transport
 from .views import read
 
-ASKED_BYTES_MIN = 64 << 10  # every cluster takes smaller ones, unless it is told otherwise
-FIELD_BYTES_MIN = 4 << 10  # a file for less is not worth it
+ASKED_BYTES_MIN = 64 << 10  # Smaller payloads are sent without asking for the cluster's limit.
+FIELD_BYTES_MIN = 4 << 10  # Smaller fields are not worth a file.
 KNOWN_SECONDS = 60.0
 AT_ONCE = 8  # files that are written at the same time
-REFERENCE_BYTES = 300  # about, in place of what is stored
+REFERENCE_BYTES = 300  # The approximate size of a reference.
 
-# To what is stored already, or to what another step of a workflow returns.
+# Matches references to stored files and to the results of workflow steps.
 _REFERENCE = re.compile(rb'"\$(stored|output|outcome|item)"')
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class _Known(NamedTuple):
-    """What the cluster has said, and when."""
+    """A cached response of `GET /v1/store`, with the monotonic time of its arrival."""
 
     view: StoreView
     at: float
 
     def now(self) -> int:
-        """By the clock of the cluster."""
+        """Estimates the cluster's current time, in seconds."""
         told = 0.0 if self.view.now is None else self.view.now.timestamp()
         return int(told + time.monotonic() - self.at)
 
 
 class LargePayloads:
-    """Of one client."""
+    """Moves the oversized payloads of one client to the store."""
 
     def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
         self._transport = transport
@@ -60,8 +60,8 @@ class LargePayloads:
         self._known: _Known | None = None
 
     async def stored(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
-        """The requests as the cluster takes them; the same ones where all are small. Raises
-        Unavailable when the store gives no answer."""
+        """Returns the requests with oversized payloads replaced by references. Raises Unavailable
+        if the store does not respond."""
         if not self._outputs.address or not any(map(_is_large, requests)):
             return requests
         known = await self._ask()
@@ -77,7 +77,7 @@ class LargePayloads:
         return found
 
     async def steps(self, steps: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
-        """The same for steps of a workflow."""
+        """Returns workflow steps with oversized payloads replaced by references."""
         if not self._outputs.address or len(payloads.encode(steps)) <= ASKED_BYTES_MIN:
             return steps
         known = await self._ask()
@@ -89,8 +89,8 @@ class LargePayloads:
         sent: Sequence[JobRequest],
         job_ids: Sequence[str | None],
     ) -> None:
-        """Once they are submitted: what was stored of them stays for as long as their jobs are
-        known. None: it was refused."""
+        """Marks the stored files as used by their new jobs, so that they are kept as long as the
+        jobs. A job id of None means that the job was refused."""
         if sent is before:
             return
         marks = [
@@ -106,7 +106,7 @@ class LargePayloads:
             await asyncio.gather(*map(call_blocking, marks[start : start + AT_ONCE]))
 
     async def _ask(self) -> _Known | None:
-        """None: the nodes are older than this, and say what they think of it themselves."""
+        """Returns the cluster's store settings, or None if the nodes are too old to have any."""
         if self._known is None or time.monotonic() - self._known.at > KNOWN_SECONDS:
             try:
                 answer = await self._transport.request("GET", "/v1/store")
@@ -118,7 +118,8 @@ class LargePayloads:
     async def _smaller(
         self, request: JobRequest, known: _Known, *, is_later: bool = False
     ) -> JobRequest:
-        """With those that follow it. `is_later`: to such a payload the cluster adds a field."""
+        """Shrinks the payloads of a request and its follow-up jobs. `is_later` marks a follow-up
+        job, whose payload must stay an object because the cluster adds a field to it."""
         changes: dict[str, Any] = {}
         if _size(request) > known.view.payload_max_bytes:
             text = bytes(_text(request))
@@ -141,8 +142,9 @@ class LargePayloads:
         return {**step, "payload": Raw(await self._cut(text, known, may_go=True))}
 
     async def _cut(self, text: bytes, known: _Known, *, may_go: bool) -> bytes:
-        """The payload with references, the largest fields first. `may_go`: or as a whole. What
-        refers to something itself stays, as nobody looks into what is stored."""
+        """Replaces fields with references, largest first, until the payload fits. If that fails and
+        `may_go` is set, stores the whole payload. Values that contain references stay inline,
+        because references inside stored files are not resolved."""
         bytes_max = known.view.payload_max_bytes
         if text[:1] == b"{":
             fields = _fields_of(text)
@@ -151,16 +153,19 @@ class LargePayloads:
                 value = bytes(fields[name])
                 if size <= bytes_max or len(value) < FIELD_BYTES_MIN:
                     break
-                if _can_go(value):
+                if _is_storable(value):
                     fields[name] = Raw(await self._put(value, known))
                     size -= len(value) - REFERENCE_BYTES
             if size <= bytes_max:
                 return marked(msgspec.json.encode(fields), mark_of(text))
-        return await self._put(text, known) if may_go and _can_go(text) else text
+        return await self._put(text, known) if may_go and _is_storable(text) else text
 
     async def _put(self, value: bytes, known: _Known) -> bytes:
         if len(value) > STORED_BYTES_MAX:
-            told = f"the payload has {len(value)} bytes; {STORED_BYTES_MAX} are stored at most"
+            told = (
+                f"the payload has {len(value)} bytes, but the store takes at most "
+                f"{STORED_BYTES_MAX}"
+            )
             raise PayloadTooLarge(told)
         write: Callable[[], bytes] = partial(
             self._outputs.put_payload, known.now(), value, known.view.mark
@@ -173,7 +178,7 @@ def _bytes(text: Raw) -> int:
 
 
 def _text(request: JobRequest) -> Raw:
-    """Of its payload: who makes requests by hand may have put the value there."""
+    """Returns the payload as JSON. A hand-built request may hold an unencoded value."""
     payload: Any = request.payload
     if isinstance(payload, Raw):
         return payload
@@ -185,14 +190,14 @@ def _size(request: JobRequest) -> int:
 
 
 def _is_large(request: JobRequest) -> bool:
-    """Whether it may be too much, or something that follows it."""
+    """Returns whether the payload of the request or of a follow-up job may be too large."""
     after = (request.on_success, request.on_failure)
     return _size(request) > ASKED_BYTES_MIN or any(
         isinstance(each, JobRequest) and _is_large(each) for each in after
     )
 
 
-def _can_go(text: bytes) -> bool:
+def _is_storable(text: bytes) -> bool:
     return (
         _REFERENCE.search(text) is None and not named_in(text) and secret.MARKER_BYTES not in text
     )

@@ -1,8 +1,8 @@
-"""What a job has started for itself.
+"""Tracks the child jobs and workflows that a running job has submitted.
 
-Work under a key that begins with the id of the job belongs to it, and so does what has no key while
-the job waits for it: if the job is cancelled, that is, too. All else lives on by itself. A job that
-is tried again does not get the old failure of what it had started: that runs again as well.
+Cancelling a job also cancels its children. A child has a key that starts with the parent's id, or
+has no key and is being awaited by the parent. When the parent is retried, its failed children run
+again instead of returning their old failure.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from .transport import Transport
 if TYPE_CHECKING:
     from .resources.jobs import Jobs
 
-KEYLESS_MAX = 100_000  # that are known; who submits more than that hardly waits for them
+KEYLESS_MAX = 100_000  # A job that submits more than this is unlikely to wait for them.
 BAD = ("failed", "cancelled", "skipped")
 
 EndAll = Callable[[list[str]], Awaitable[Any]]
-_ending: set[asyncio.Task[None]] = set()  # the loop keeps no task alive
+_ending: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
 class Offspring:
-    """What one attempt has started with one client, by id."""
+    """The ids of the children that one attempt has submitted through one client."""
 
     def __init__(self, end: EndAll) -> None:
         self.own: dict[str, None] = {}
@@ -42,7 +42,7 @@ class Offspring:
         self._home = RUNNER.get() or asyncio.get_running_loop()
 
     def end(self) -> None:
-        """From any thread; returns at once."""
+        """Starts cancelling the children and returns at once. Any thread may call this."""
         if self.own:
             home = self._home
             with suppress(RuntimeError, ClientClosed):  # the loop has ended
@@ -65,13 +65,13 @@ def _job() -> RunningJob | None:
 
 
 def is_repeated() -> bool:
-    """Whether a job runs here that was tried before."""
+    """Returns whether the caller runs inside a job that is past its first attempt."""
     job = _job()
     return job is not None and job.attempt > 1
 
 
 def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
-    """Something was submitted here: ids and keys."""
+    """Records submitted (id, key) pairs as possible children of the current job, if any."""
     job = _job()
     if job is None:
         return
@@ -88,7 +88,7 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
 
 @contextmanager
 def awaited(end: EndAll, each: str) -> Iterator[None]:
-    """A job may wait here for what it has started."""
+    """Treats a keyless submission as a child while the current job waits for it in this block."""
     job = _job()
     found = None if job is None else job.offspring.get(end)
     if found is None or each not in found.keyless:
@@ -104,8 +104,8 @@ def awaited(end: EndAll, each: str) -> Iterator[None]:
 async def submitted(
     jobs: Jobs, transport: Transport, requests: Sequence[JobRequest], ids: list[str]
 ) -> list[str]:
-    """Jobs that were submitted here, perhaps by a job. What it had started and has failed runs
-    again."""
+    """Records submitted jobs as children of the current job, and returns their ids. If the current
+    job is a retry, jobs that were found by key and had failed are submitted again."""
     if CURRENT.get(None) is None:
         return ids
     before: dict[str, int] = {
@@ -114,8 +114,8 @@ async def submitted(
         if not is_new(job_id) and requests[place].on_conflict in (None, "return")
     }
     if before and is_repeated():
-        told = await jobs.status_many(before)
-        places = [before[item.id] for item in told if item.status in BAD and item.id in before]
+        statuses = await jobs.status_many(before)
+        places = [before[item.id] for item in statuses if item.status in BAD and item.id in before]
         again = [replace(requests[place], on_conflict="replace") for place in places]
         ids = [*ids]
         for place, job_id in zip(places, await submit_all(transport, again), strict=True):

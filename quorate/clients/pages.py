@@ -1,4 +1,4 @@
-"""Lists that come page by page."""
+"""Iterators over the API's cursor-paginated lists."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def walk(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIterator[T]:
-    """Every item. `page_at` gets the page behind a cursor, with None the first one."""
+    """Yields the items of all pages. `page_at(cursor)` fetches a page; None means the first."""
     cursor: str | None = None
     while True:
         page = await page_at(cursor)
@@ -26,7 +26,7 @@ async def walk(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIter
 def items_of(
     transport: Transport, path: str, pages: type[Page[T]], **params: Any
 ) -> AsyncIterator[T]:
-    """Every item of the list at `path`."""
+    """Yields every item of the paginated list at `path`."""
 
     async def page_at(cursor: str | None) -> Page[T]:
         response = await transport.request("GET", path, params={**params, "cursor": cursor})

@@ -34,8 +34,8 @@ LARGE_BYTES = 1 << 20
 
 
 class FilledPayload(bytes):
-    """With secrets in it, which are here by their names, too. `stored` is the payload that the
-    cluster has, with references to them."""
+    """A payload whose secret references were replaced by their values. `stored` is the original
+    payload, and `by_name` maps the secrets' names to their values."""
 
     stored: bytes
     by_name: dict[str, str]
@@ -52,15 +52,15 @@ class FilledPayload(bytes):
 
 _encoder = msgspec.json.Encoder(enc_hook=to_plain)
 _packer = msgspec.msgpack.Encoder(enc_hook=to_plain)
-# In MessagePack: a float whose exponent is all ones. An integer may look like one.
+# Matches NaN and infinity in MessagePack. Other data may match too.
 _PERHAPS_NOT_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 
 def encode(value: Any) -> bytes:
-    """JSON text of a payload, result or request. PayloadInvalid when it has no JSON form."""
+    """Encodes a payload, result or request as JSON. Raises PayloadInvalid if that is impossible."""
     try:
         text = _encoder.encode(value)
-        if value is not None and text.find(b"null") >= 0:  # what becomes of a float that JSON lacks
+        if value is not None and text.find(b"null") >= 0:  # NaN and infinity are encoded as null.
             _refuse_not_finite(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise PayloadInvalid(f"the value has no JSON form: {error}") from error
@@ -68,8 +68,8 @@ def encode(value: Any) -> bytes:
 
 
 def encode_result(value: Any) -> bytes:
-    """The same for what a task returned: its work is done, so text that UTF-8 cannot hold is
-    escaped instead of refused."""
+    """Encodes a task's result as JSON. Lone surrogates are escaped instead of rejected, because the
+    task has already done its work."""
     try:
         text = encode(value)
     except PayloadInvalid as error:
@@ -82,8 +82,9 @@ def encode_result(value: Any) -> bytes:
 
 
 def encode_alike(values: Sequence[Any], read_all: Decoder) -> list[bytes] | None:
-    """`encode` of each, checked by what reads a list of them: for many, that costs a tenth. None if
-    something is wrong with one, which `encode` or its own decoder can tell."""
+    """Encodes many values and validates them together with `read_all`, at a tenth of the cost.
+    Returns None if any value is invalid; the caller then encodes them one by one to find the
+    error."""
     try:
         texts = [*map(_encoder.encode, values)]
         together = b"[%b]" % b",".join(texts)
@@ -95,18 +96,21 @@ def encode_alike(values: Sequence[Any], read_all: Decoder) -> list[bytes] | None
 
 
 def _refuse_not_finite(value: Any) -> None:
-    """Looks at every part of a value only where one of them may be such a float."""
+    """Raises ValueError if the value contains NaN or infinity. A fast scan rules out most
+    values."""
     packed = _packer.encode(value)
     if not _PERHAPS_NOT_FINITE.search(packed):
         return
     try:
         parts = [msgspec.msgpack.decode(packed, strict=False)]
-    except msgspec.DecodeError:  # JSON text that was handed over as it is stands in it
+    except msgspec.DecodeError:  # The value contains raw JSON.
         return
     while parts:
         part = parts.pop()
         if isinstance(part, float) and not math.isfinite(part):
-            raise ValueError(f"{part} is no number in JSON; give None or a string")
+            raise ValueError(
+                f"JSON cannot represent the number {part}; use None or a string instead"
+            )
         if isinstance(part, dict):
             parts += part.values()
         elif isinstance(part, list):
@@ -114,9 +118,8 @@ def _refuse_not_finite(value: Any) -> None:
 
 
 def decode_large(decode: Decoder, raw: bytes) -> Any:
-    """What `decode` makes of it, without garbage collection meanwhile. That would look at all that
-    has been decoded again and again, for three times as long as decoding takes, and no other thread
-    nor the event loop gets a turn before the end."""
+    """Calls `decode(raw)` with garbage collection disabled. Collections would take three times as
+    long as the decoding, during which no other thread can run."""
     collects = gc.isenabled()
     gc.disable()
     try:
@@ -127,9 +130,9 @@ def decode_large(decode: Decoder, raw: bytes) -> Any:
 
 
 def decoder_for(annotation: Any, owner: str) -> Decoder:
-    """A function from JSON text to a value of `annotation`; it raises PayloadInvalid.
+    """Returns a function that decodes JSON to `annotation` and raises PayloadInvalid.
 
-    TaskDefinitionError when the annotation cannot be read from JSON at all.
+    Raises TaskDefinitionError if the type cannot be decoded from JSON at all.
     """
     decode = plain_decoder_for(annotation, owner)
 
@@ -143,22 +146,23 @@ def decoder_for(annotation: Any, owner: str) -> Decoder:
 
 
 def decoder_of_many(annotation: Any, owner: str) -> Decoder | None:
-    """Of a list of such values; None where each has to be read by itself."""
+    """Returns a decoder for `list[annotation]`, or None if values must be decoded one by one."""
     if has_pydantic_model(annotation) or not is_common(annotation):
         return None
     return decoder_for(list[annotation], owner)
 
 
 def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
-    """The same for texts that are not large, raising whatever the library does."""
+    """Returns the underlying msgspec or pydantic decoder, without the handling of errors and large
+    inputs that `decoder_for` adds."""
     if is_pydantic_model(annotation):
         return pydantic_reader(annotation)
     kind = Any if annotation is None else annotation
     try:
         return msgspec.json.Decoder(kind, dec_hook=from_plain).decode
     except TypeError as error:
-        if has_pydantic_model(annotation):  # in a union, of which msgspec takes no part of
-            with suppress(Exception):  # whatever it says of a type that it does not know
+        if has_pydantic_model(annotation):  # msgspec does not support unions of models.
+            with suppress(Exception):  # pydantic may not support the type either.
                 return pydantic_reader(annotation)
         raise TaskDefinitionError(
             f"{owner}: {annotation!r} cannot be read from JSON: {error}"
@@ -173,14 +177,14 @@ def is_readable(annotation: Any) -> bool:
 
 
 def is_common(annotation: Any) -> bool:
-    """Whether msgspec can read it, also as a part of something else."""
+    """Returns whether msgspec can decode the type, and so also containers of it."""
     with suppress(TypeError):
         return msgspec.json.Decoder(annotation) is not None
     return False
 
 
 def takes_object(decode: Decoder) -> bool:
-    """Whether a JSON object may be such a value, whatever is in it."""
+    """Returns whether the decoder accepts JSON objects at all, regardless of their fields."""
     try:
         decode(b"{}")
     except PayloadInvalid as error:

@@ -1,7 +1,7 @@
-"""The release of the user's code that this process runs, by which jobs find workers of the same.
+"""The release (version) of the user's code in this process, which routes jobs to matching workers.
 
-It is what was said when the process was started, and never looked up in a folder: after `git pull`
-a commit is not that of the code that was loaded before.
+The release comes from the environment, never from a checkout: after `git pull`, the commit on disk
+differs from the loaded code.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from ..wire.parsing.labels import is_label
 from ..wire.parsing.releases import ANY, SAME
 from ..wire.parsing.variables import bare
 
-# Some platforms tell all processes of a deploy from which commit they are.
+# Some hosting platforms put the deployed commit into a variable.
 VARIABLES = (
     "QUORATE_RELEASE",
     "HEROKU_SLUG_COMMIT",
@@ -23,41 +23,44 @@ VARIABLES = (
 )
 
 logger = logging.getLogger("quorate")
-_told = set[str]()  # tasks
+_told = set[str]()  # The tasks for which a warning was logged.
 
 
 def own_release() -> str:
-    """ "" if nobody has said it."""
+    """Returns this process's release, or an empty string if none is set."""
     return next(filter(None, (bare(os.environ.get(name, "")) for name in VARIABLES)), "")
 
 
 def meant_release(asked: str, task: str) -> str:
-    """What a job of this task asks for by `release=`; "" for any."""
+    """Resolves a job's `release=` option to a release name. An empty string means any release."""
     if asked != SAME:
         return "" if asked == ANY else asked
     own = own_release()
     if not own and task not in _told:
         _told.add(task)
         logger.warning(
-            "task %s wants workers of the same release, but this process knows none and takes any: "
-            "set QUORATE_RELEASE for it, and for workers",
+            "task %s wants workers of the same release, but this process has no release, "
+            "so any worker may run it: set QUORATE_RELEASE for this process and for the "
+            "workers",
             task,
         )
     return own
 
 
 def known_release(asked: str) -> str:
-    """What a person asks for by `release=`, who would not notice that it is any. Raises
-    ValueError."""
+    """Resolves `release=` for a retry, change or clone. Raises ValueError for "same" if this
+    process has no release, instead of silently allowing any."""
     if asked != SAME:
         return require_release(asked)
     if not (own := own_release()):
-        raise ValueError("release: this process knows none: set QUORATE_RELEASE, or name it")
+        raise ValueError(
+            "release: this process has no release: set QUORATE_RELEASE, or name the release"
+        )
     return own
 
 
 def require_release(name: str) -> str:
-    """Raises ValueError for what can be none."""
+    """Returns `name` if it is a valid release name, and raises ValueError otherwise."""
     if not isinstance(name, str) or not 0 < len(name) <= LABEL_CHARACTERS_MAX or not is_label(name):
-        raise ValueError(f"release {name!r}: write a commit or a version, as 4f2c")
+        raise ValueError(f"release {name!r} is invalid: write a commit or a version, such as 4f2c")
     return name

@@ -1,7 +1,6 @@
-"""Builds the body of one job request from Python arguments, so that every way of submitting
-(task, by name, many at once, command line) says the same thing on the wire.
+"""Builds job requests from Python arguments, for tasks, clients and the command line alike.
 
-Checks only what cannot be expressed on the wire; ranges and names are the server's to judge.
+This module checks only that values can be encoded. The server validates ranges and names.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ FIRST = 1  # the most urgent
 
 
 class HasId(Protocol):
-    """A handle, or a job as the cluster shows it."""
+    """An object with a job id, such as a handle or a `JobView`."""
 
     @property
     def id(self) -> str: ...
 
 
 class MakesJobs(Protocol):
-    """A task."""
+    """An object that can build a job request, such as a task."""
 
     def job(self) -> JobRequest: ...
 
 
 class Retry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """How failed attempts are spaced; the server computes the delays."""
+    """The backoff policy between failed attempts. The server computes the delays."""
 
     strategy: Literal["exponential", "linear", "fibonacci", "fixed"] = "exponential"
     base_seconds: float | None = None
@@ -50,7 +49,7 @@ class Retry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class JobOptions(TypedDict, total=False):
-    """What may be said about a job besides its name and payload."""
+    """The basic options of a job: queue, priority, retries, timeouts and tags."""
 
     queue: str
     priority: Priority
@@ -63,7 +62,7 @@ class JobOptions(TypedDict, total=False):
 
 
 class NeedsOptions(JobOptions, total=False):
-    """JobOptions plus whom a job is for, what it needs, and what follows it."""
+    """`JobOptions` plus limit keys, locks, worker requirements, metadata and follow-up jobs."""
 
     keys: Mapping[str, str]
     costs: Mapping[str, int]
@@ -72,7 +71,7 @@ class NeedsOptions(JobOptions, total=False):
     requires: Mapping[str, str]
     avoids: Mapping[str, str]
     prefers: Mapping[str, str]
-    release: str  # of its workers: "same" as who submits it, "any", or a name
+    release: str  # The workers' release: "same" as the submitter's, "any", or a name.
     description: str
     metadata: Mapping[str, str]
     on_success: Successor
@@ -80,7 +79,7 @@ class NeedsOptions(JobOptions, total=False):
 
 
 class SubmitOptions(NeedsOptions, total=False):
-    """What may be said of one submission."""
+    """All options of one submission, including timing, uniqueness and dependencies."""
 
     delay: Duration
     run_at: datetime | str
@@ -88,9 +87,9 @@ class SubmitOptions(NeedsOptions, total=False):
     key: str
     key_ttl: Duration
     on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
-    delay_max: Duration  # with "after": for so long further submissions may put it off
+    delay_max: Duration  # With "after" (debounce): the longest that resubmissions may defer it.
     depends_on: Dependencies
-    outbox: Any  # the user's database connection, whose transaction decides; see `quorate.outbox`
+    outbox: Any  # A database connection. The job is submitted only if its transaction commits.
 
 
 class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
@@ -128,7 +127,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     traceparent: str | None = None
 
     def _is_for(self, parameter: str) -> None:
-        """Its payload is the value of this one. That is no field, as it is not sent."""
+        """Records which task parameter the payload is for. The name is not sent."""
         vars(self)["parameter"] = parameter
 
     def to_json(self) -> bytes:
@@ -136,7 +135,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return _encoder.encode(self)
 
     def to_step(self) -> dict[str, Any]:
-        """The fields of this request, as the step of a workflow has them."""
+        """Returns the request's fields as a dict, for use as a workflow step."""
         fields: dict[str, Any] = msgspec.to_builtins(
             self, builtin_types=(msgspec.Raw,), enc_hook=to_plain
         )
@@ -144,8 +143,8 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
 
 class Alike(Sequence[JobRequest]):
-    """Jobs that differ in nothing but their payloads. A request is made only where one is asked
-    for: most are sent without."""
+    """A batch of job requests that differ only in their payloads. The individual requests are
+    created lazily, because sending the batch rarely needs them."""
 
     def __init__(self, common: JobRequest, payload_texts: Sequence[bytes]) -> None:
         """`common` has no payload."""
@@ -165,13 +164,14 @@ class Alike(Sequence[JobRequest]):
         return replace(self._common, payload=msgspec.Raw(self._payload_texts[place]))
 
     def texts(self) -> AlikeTexts:
-        """What is sent of them."""
+        """Returns the batch in encoded form, ready to send."""
         (common,) = _as_sent((self._common,))
         return AlikeTexts(common, self._payload_texts)
 
 
 class AlikeTexts(Sequence[bytes]):
-    """What is sent of like jobs: a text for each, or one for all, where the cluster reads that."""
+    """An encoded batch of jobs that differ only in their payloads. It provides the JSON of each
+    job, or one compact body for nodes that support it."""
 
     def __init__(self, common: JobRequest, payload_texts: Sequence[bytes]) -> None:
         self._common = common
@@ -197,12 +197,12 @@ class AlikeTexts(Sequence[bytes]):
 
     @property
     def size(self) -> int:
-        """Of all in bytes."""
+        """The total size in bytes of the jobs when each is encoded separately."""
         own = len(self._before) + len(self._after)
         return sum(map(len, self._payload_texts)) + own * len(self)
 
     def together(self) -> bytes | None:
-        """One text for all; None if no node takes that much."""
+        """Returns the compact body for the whole batch, or None if it exceeds the nodes' limits."""
         common, payloads = self._common.to_json(), b",".join(self._payload_texts)
         text = b'%b%b,"payloads":[%b]}' % (SENT_ALIKE, common, payloads)
         is_short = len(common) <= COMMON_BYTES_MAX and len(text) <= ALIKE_BYTES_MAX
@@ -210,12 +210,12 @@ class AlikeTexts(Sequence[bytes]):
 
 
 def size_of(texts: Sequence[bytes]) -> int:
-    """Of all in bytes."""
+    """Returns the total size of the encoded jobs in bytes."""
     return texts.size if isinstance(texts, AlikeTexts) else sum(map(len, texts))
 
 
 def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
-    """What is sent of jobs that are submitted here and now."""
+    """Encodes job requests for sending, with the caller's trace context and priority."""
     if isinstance(requests, Alike):
         return requests.texts()
     requests = [*requests]
@@ -224,9 +224,8 @@ def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
 
 
 def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
-    """Text that was handed over as JSON, as `msgspec.Raw`, may come from others. Were it more than
-    one value, it could say something else of its job, or bring jobs of its own. What cannot be read
-    at all is left to the node, which refuses that job alone."""
+    """Rejects a `msgspec.Raw` payload that holds more than one JSON value, because it could inject
+    options or jobs. Other invalid JSON is left to the node, which refuses only that job."""
     for place, request in enumerate(requests):
         if type(request.payload) is not msgspec.Raw:
             continue
@@ -236,14 +235,15 @@ def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
             continue
         except msgspec.DecodeError as error:
             if "trailing characters" in str(error):
-                told = (
+                message = (
                     f"job {place}: the payload is more than one JSON value, so none was submitted"
                 )
-                raise ValidationError(told, pointer="/payload") from None
+                raise ValidationError(message, pointer="/payload") from None
 
 
 def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
-    """With what follows from where they are submitted."""
+    """Adds the defaults that depend on the caller: top priority if needed, and the trace
+    context."""
     if comes_first():
         requests = [
             replace(each, priority=FIRST) if each.priority is None else each for each in requests
@@ -256,7 +256,7 @@ def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
     return requests
 
 
-# What is submitted when a job ends: a task, `task.job(payload)`, or the name of one.
+# A follow-up job: a task, `task.job(payload)`, or a task name.
 Successor = MakesJobs | JobRequest | str
 Dependencies = str | HasId | Iterable[str | HasId]
 
@@ -277,15 +277,17 @@ SECONDS = {
     "key_ttl": "unique_ttl_seconds",
 }
 _INSTANTS = ("run_at", "expires_at")
-_CURES = {
+_HINTS = {
     "outbox": ": give it to submit or submit_many of a task or an application",
-    "release": " here: what the cluster starts by itself outlives releases, so leave it out",
+    "release": (
+        " here: jobs that the cluster starts by itself outlive releases, so leave this option out"
+    ),
 }
 
 
 def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Options under their names on the wire. TypeError for an unknown one. Nobody submits this, so
-    nobody's release is meant: see `job_request`."""
+    """Converts options to API fields. Raises TypeError for an unknown option. A release of "same"
+    or "any" is dropped, because only `job_request` knows the submitter's release."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
         if value is None or (name == "release" and value in (ANY, SAME)):
@@ -300,7 +302,7 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
             fields["unique_key"] = value
         elif name in ("tags", "locks"):
             if isinstance(value, str):
-                raise TypeError(f"{name} takes several texts: write [{value!r}]")
+                raise TypeError(f"{name} takes a list of strings: write [{value!r}]")
             fields[name] = list(value)
         elif name == "depends_on":
             fields["depends_on"] = _ids(value)
@@ -309,7 +311,7 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
         elif name == "retry":
             fields["retry"] = {"strategy": value} if isinstance(value, str) else value
         else:
-            raise TypeError(f"unknown job option {name!r}{_CURES.get(name, '')}")
+            raise TypeError(f"unknown job option {name!r}{_HINTS.get(name, '')}")
     return fields
 
 
@@ -319,7 +321,7 @@ def _ids(value: Any) -> list[str]:
         return [each if isinstance(each, str) else str(each.id) for each in several]
     except (AttributeError, TypeError):
         raise TypeError(
-            f"depends_on takes handles of jobs or their ids as text, not {value!r}"
+            f"depends_on takes handles of jobs or their ids as strings, not {value!r}"
         ) from None
 
 
@@ -330,8 +332,8 @@ def _successor(name: str, value: Any) -> JobRequest:
         request = value if isinstance(value, JobRequest) else getattr(value, "job", lambda: None)()
     except PayloadInvalid as error:
         raise PayloadInvalid(
-            f"{name}: {error}; what ended is told by a parameter `job: quorate.EndedJob`, and "
-            "others are given with task.job(...)"
+            f"{name}: {error}; declare a parameter `job: quorate.EndedJob` to receive the "
+            "job that ended, and pass other arguments with task.job(...)"
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"{name} takes a task, task.job(payload) or the name of a task")
@@ -339,7 +341,8 @@ def _successor(name: str, value: Any) -> JobRequest:
 
 
 def _with_object(name: str, request: JobRequest) -> JobRequest:
-    """The cluster adds the field `job` to the payload, so a single value goes by its name."""
+    """Wraps a follow-up job's non-object payload in an object, under its parameter's name, so that
+    the cluster can add the field `job`."""
     if request.payload is msgspec.UNSET or payloads.encode(request.payload).lstrip()[:1] == b"{":
         return request
     parameter = vars(request).get("parameter", "job")
@@ -353,8 +356,8 @@ def _with_object(name: str, request: JobRequest) -> JobRequest:
 
 
 def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:
-    """A request for task `name`, without a payload if that is UNSET. PayloadInvalid when it has no
-    JSON form."""
+    """Builds a request for the task `name`. A payload of UNSET is omitted. Raises PayloadInvalid if
+    the payload cannot be encoded as JSON."""
     release = ""
     if "release" in options:
         release = meant_release(options["release"] or ANY, name)

@@ -1,7 +1,6 @@
-"""Builds the body of one schedule request from Python arguments, so that every way of saying it
-(client, decorators, command line) is the same on the wire.
+"""Builds schedule requests from Python arguments, for clients, decorators and the command line.
 
-Checks only what cannot be expressed on the wire; what makes sense is the server's to judge.
+This module checks only that values can be encoded. The server validates their meaning.
 """
 
 from __future__ import annotations
@@ -23,15 +22,19 @@ Window = tuple[TimeOfDay, TimeOfDay] | Mapping[str, Any] | str
 Blackout = tuple[Moment | time, Moment | time] | Mapping[str, Any] | str
 Trigger = str | Mapping[str, Any]
 
-BETWEEN = r"/(?![^\[]*\])"  # two moments; names of zones have a slash, too
+BETWEEN = r"/(?![^\[]*\])"  # The slash between two timestamps, not one in a [zone/name].
 
 
 class TimingOptions(NeedsOptions, total=False):
-    """What may be said about a schedule besides its task and its trigger.
+    """The options of a schedule, other than its task and its trigger.
 
-    `except_` names what is taken out again: cron lines, or triggers as mappings. `windows` are
-    "off_peak", or pairs of local times, or texts like "mon,fri@08:00-18:00"; `blackouts` pairs of
-    moments or of local times. `dst` is {"gap": run|skip|shift, "overlap": first|second|both}."""
+    Attributes:
+        except_: Occurrences to exclude, as cron expressions or trigger mappings.
+        windows: When runs may start: "off_peak", pairs of local times, or strings such as
+            "mon,fri@08:00-18:00".
+        blackouts: When runs may not start: pairs of timestamps or of local times.
+        dst: The daylight saving policy: {"gap": run|skip|shift, "overlap": first|second|both}.
+    """
 
     except_: Sequence[Trigger]
     timezone: str
@@ -52,7 +55,7 @@ class TimingOptions(NeedsOptions, total=False):
 
 
 class ScheduleOptions(TimingOptions, total=False):
-    """TimingOptions plus whether it starts paused, and why."""
+    """`TimingOptions` plus the anchor of an interval, the initial paused state and a note."""
 
     anchor: Moment
     paused: bool
@@ -60,7 +63,7 @@ class ScheduleOptions(TimingOptions, total=False):
 
 
 class ScheduleChanges(ScheduleOptions, total=False):
-    """What `change` and `diff` take: None goes back to the default."""
+    """The arguments of `Schedules.change` and `diff`. None resets a field to its default."""
 
     name: str
     schedule: str
@@ -71,19 +74,18 @@ class ScheduleChanges(ScheduleOptions, total=False):
 
 
 def trigger_fields(trigger: Trigger) -> dict[str, Any]:
-    """A cron line, or a mapping with `schedule`, `every` (with `anchor`) or `at`."""
+    """Converts a cron expression, or a mapping with `schedule`, `every` or `at`, to API fields."""
     given: Mapping[str, Any] = {"schedule": trigger} if isinstance(trigger, str) else trigger
     return {_name(name): _value(name, value) for name, value in given.items()}
 
 
 def schedule_fields(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Options under their names on the wire; those that are None are left out. TypeError for an
-    unknown one."""
+    """Converts options to API fields, omitting None. Raises TypeError for an unknown option."""
     return change_fields({name: value for name, value in options.items() if value is not None})
 
 
 def change_fields(options: Mapping[str, Any]) -> dict[str, Any]:
-    """As `schedule_fields`, but None stays and means the default."""
+    """Converts options to API fields. None is kept, and resets the field to its default."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
         if name not in _KNOWN:
@@ -120,7 +122,7 @@ def _moments(values: Sequence[Moment] | Moment) -> list[str]:
 
 
 def _edge(value: Any) -> Any:
-    """One end of a window or blackout."""
+    """Formats the start or end of a window or blackout for the API."""
     if isinstance(value, datetime):
         return to_rfc3339(value)
     if isinstance(value, time):
@@ -129,7 +131,7 @@ def _edge(value: Any) -> Any:
 
 
 def ranges(values: Any) -> Any:
-    """Windows or blackouts as the wire has them. Raises ValueError."""
+    """Converts windows or blackouts to the API's format. Raises ValueError."""
     if values == "off_peak":
         return values
     return [_range(value) for value in ([values] if isinstance(values, str) else values)]
@@ -145,15 +147,17 @@ def _range(value: Any) -> dict[str, Any]:
 
 
 def _range_of_text(text: str) -> dict[str, Any]:
-    """`22:00-06:00`, before it perhaps the days on which it opens, as `mon,fri@22:00-06:00`; or two
-    moments, `<RFC 3339>/<RFC 3339>`."""
+    """Parses `22:00-06:00`, `mon,fri@22:00-06:00` (the days on which the window opens), or `<RFC
+    3339>/<RFC 3339>`."""
     moments = re.split(BETWEEN, text, maxsplit=1)
     if len(moments) == 2:
         return {"from": moments[0], "to": moments[1]}
     days, _, hours = text.rpartition("@")
     start, dash, end = (part.strip() for part in hours.partition("-"))
     if not (start and dash and end):
-        raise ValueError(f"{text!r} is no window: write 22:00-06:00, mon,fri@22:00-06:00, off_peak")
+        raise ValueError(
+            f"{text!r} is not a valid window: write 22:00-06:00, mon,fri@22:00-06:00 or off_peak"
+        )
     window: dict[str, Any] = {"from": start, "to": end}
     return {**window, "weekdays": days.split(",")} if days else window
 

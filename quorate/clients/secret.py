@@ -50,7 +50,8 @@ class Secret(str):
 
 
 def resolved(request: bytes) -> bytes:
-    """The request in the form in which it may leave this process. Raises PayloadInvalid."""
+    """Converts this process's secret placeholders in a request to the form that is sent. Raises
+    PayloadInvalid for a misplaced one."""
     if request.find(MARKER_BYTES) < 0:
         return without_explicit(request)
     try:
@@ -60,10 +61,11 @@ def resolved(request: bytes) -> bytes:
 
 
 def resolved_payload(payload: bytes) -> bytes:
-    """The same for a payload."""
+    """Converts this process's secret placeholders in a payload to the form that is sent."""
     return markers.resolved_payload(payload, MARKER)
 
 
 def adopted(request: bytes) -> bytes:
-    """A request that another process has resolved, with references of this process."""
+    """Converts the secret references in another process's request to this process's
+    placeholders."""
     return markers.with_marker(request, MARKER) if request.find(EXPLICIT) >= 0 else request

@@ -1,11 +1,11 @@
-"""How files in the store for large payloads and outputs are named:
+"""The file names in the store for large payloads and outputs:
 
-    17-2-<32 hex digits>.json           what attempt 2 of job 17 has returned
-    0-1767225600-<32 hex digits>.json   a payload that was written then; its job came later
-    17-0-<32 hex digits>.used           empty: job 17 refers to the file with these digits
+    17-2-<32 hex digits>.json           the output of attempt 2 of job 17
+    0-1767225600-<32 hex digits>.json   a payload, written at that time before its job existed
+    17-0-<32 hex digits>.used           an empty marker: job 17 refers to the file with this id
 
-Some of the digits say whose the file is, see `StoreView`; the others cannot be guessed. Releases
-before that drew all of them, and read these names, too.
+The id starts with a mark of its owner (see `StoreView`), and the rest is random. Earlier releases
+used fully random ids, and can read these names too.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ _ANY = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.(json|json\.part
 
 
 class StoredName(NamedTuple):
-    """`job` is the one that wrote the file, or refers to it; 0: none yet. `written` is the time of
-    the cluster in seconds, of a payload."""
+    """A parsed file name. `job` is the job that wrote or uses the file, or 0 for a payload.
+    `written` is the cluster time in seconds at which a payload was stored."""
 
     file_id: str
     job: int
@@ -46,7 +46,7 @@ def used_name(job_id: int, file_id: str) -> str:
 
 
 def parse(name: str) -> StoredName | None:
-    """None for what is no file of ours. One that was not written to its end counts like others."""
+    """Parses a file name, including that of a partial file. Returns None for an unrelated file."""
     found = _ANY.fullmatch(name)
     if found is None:
         return None

@@ -20,11 +20,11 @@ class SubmissionWatcher:
     """The methods of a `Watcher` that clients call."""
 
     def traceparent(self) -> str:
-        """The span in which this code runs, as W3C Trace Context; "" if there is none."""
+        """Returns the current span as a W3C `traceparent`, or an empty string if there is none."""
         return ""
 
     def submitting(self, requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-        """Around a submission; `traceparent` is asked within."""
+        """Returns a context manager that wraps a submission. `traceparent` is called inside it."""
         return nullcontext()
 
 
@@ -33,7 +33,7 @@ WATCHERS: list[Any] = []
 
 
 def trace_here() -> str:
-    """What the first of them says that knows it."""
+    """Returns the first `traceparent` that a watcher provides, or an empty string."""
     for watcher in WATCHERS:
         with harmless():
             if found := watcher.traceparent():
@@ -42,7 +42,7 @@ def trace_here() -> str:
 
 
 def submitting(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-    """Around a submission."""
+    """Returns a context manager that enters every watcher's `submitting` hook."""
     if not WATCHERS:
         return nullcontext()
     return within_all(lambda watcher: watcher.submitting(requests))
@@ -50,7 +50,7 @@ def submitting(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
 
 @contextmanager
 def within_all(enter: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[None]:
-    """Within all of them, of which none can keep the work from being done."""
+    """Enters `enter(watcher)` for every watcher. A watcher's errors are logged, never raised."""
     with ExitStack() as stack:
         for watcher in WATCHERS:
             with harmless():
@@ -59,7 +59,7 @@ def within_all(enter: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[
 
 
 class _Guarded:
-    """A context manager that neither swallows what is raised within, nor raises anything else."""
+    """Wraps a context manager so that its exit can neither suppress nor raise an exception."""
 
     def __init__(self, manager: AbstractContextManager[Any]) -> None:
         self._manager = manager
@@ -72,7 +72,10 @@ class _Guarded:
             self._manager.__exit__(kind, error, trace)
         except BaseException as raised:
             if raised is not error:
-                logger.warning("what watches jobs has failed", exc_info=True)
+                logger.warning(
+                    "a job watcher (tracing or monitoring hook) has failed; its error is ignored",
+                    exc_info=True,
+                )
         return False
 
 
@@ -81,4 +84,7 @@ def harmless() -> Iterator[None]:
     try:
         yield
     except Exception:
-        logger.warning("what watches jobs has failed", exc_info=True)
+        logger.warning(
+            "a job watcher (tracing or monitoring hook) has failed; its error is ignored",
+            exc_info=True,
+        )

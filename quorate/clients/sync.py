@@ -51,7 +51,7 @@ class LoopThread:
 
     def __init__(self, closing: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._closing = closing
-        self._lock = threading.RLock()  # no call may begin once the end has
+        self._lock = threading.RLock()  # Prevents a call from starting once `stop` has begun.
         self._is_stopped = False
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -191,7 +191,7 @@ class Runner(LoopThread):
 
 
 def weak_call(method: Callable[[], None]) -> Callable[[], None]:
-    """For what is remembered for ever, and must not hold what it belongs to."""
+    """Wraps a bound method weakly, so that a permanent callback does not keep its object alive."""
     found = weakref.WeakMethod(method)
 
     def call() -> None:
@@ -230,12 +230,12 @@ class _Borrowed:
 
 
 def blocking_view(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
-    """One resource of an application's client, with blocking methods."""
+    """Returns a blocking proxy for one resource of an application's client."""
     return _SyncView(_Borrowed(parts), resource)
 
 
 class _SyncView:
-    """An async object with every coroutine method made blocking, and sub-resources likewise."""
+    """A proxy that makes the coroutine methods of an object and its sub-resources blocking."""
 
     def __init__(self, own: _Own | _Borrowed, *path: str) -> None:
         self._own = own
@@ -250,7 +250,7 @@ class _SyncView:
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            if name.startswith("__"):  # asked by copy and pickle before there is anything
+            if name.startswith("__"):  # copy and pickle look these up before `__init__` has run.
                 raise AttributeError(name)
             value = getattr(self._target(), name)
             if inspect.iscoroutinefunction(value):
@@ -305,23 +305,23 @@ class SyncHandle(Generic[R]):
         return repr(self._handle)
 
     def job(self, *, consistency: Consistency | None = None) -> JobView:
-        """The job as it is now."""
+        """Fetches the job's current state."""
         return self._thread.call(self._handle.job(consistency=consistency))
 
     def status(self, *, consistency: Consistency | None = None) -> str:
-        """pending, running, completed, failed, cancelled or skipped."""
+        """Returns the status: pending, running, completed, failed, cancelled or skipped."""
         return self._thread.call(self._handle.status(consistency=consistency))
 
     def why(self) -> Why:
-        """What keeps the job from starting, or why it ran when it did."""
+        """Explains why the job has not started, or why it started when it did."""
         return self._thread.call(self._handle.why())
 
     def events(self) -> Iterator[JobEvent]:
-        """State, progress and log lines as they come, to the end of the job."""
+        """Yields status changes, progress and log lines live, until the job ends."""
         return _iterated(self._handle.events(), self._thread.run)
 
     def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
-        """`for piece in job.stream()`: see `Handle.stream`."""
+        """Streams the values that the job passes to `ctx.send`; see `Handle.stream`."""
         return SyncStream(self._handle.stream(step=step, only_new=only_new), self._thread)
 
     def send(
@@ -381,20 +381,20 @@ class SyncHandle(Generic[R]):
         return self._thread.call(self._handle.state(name, returns, wait=wait))
 
     def cancel(self) -> JobView:
-        """Cancels the job. Conflict if it is finished."""
+        """Cancels the job. Raises Conflict if it has finished."""
         return self._thread.call(self._handle.cancel())
 
     def wait(self, timeout: Duration | None = None) -> JobView:
-        """The finished job, whatever its end. ResultTimeout after `timeout`."""
+        """Waits until the job has finished and returns it. Raises ResultTimeout after `timeout`."""
         return self._thread.call(self._handle.wait(timeout))
 
     def result(self, timeout: Duration | None = None) -> R:
-        """What the task returned; raises like `Handle.result`."""
+        """Waits for the job and returns its task's return value. Raises as `Handle.result` does."""
         return self._thread.call(self._handle.result(timeout))
 
 
 class SyncStream(Generic[R]):
-    """`Stream` for a plain loop."""
+    """A blocking iterator over the values that a job streams; see `Handle.stream`."""
 
     def __init__(self, stream: Stream[R], thread: LoopThread) -> None:
         self._stream = stream
@@ -423,29 +423,29 @@ class SyncRun:
         return repr(self._run)
 
     def view(self) -> WorkflowView:
-        """The workflow as it is now."""
+        """Fetches the workflow's current state."""
         return self._thread.call(self._run.view())
 
     def cancel(self) -> WorkflowView:
-        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        """Cancels the workflow and compensates its completed steps; see `Run.cancel`."""
         return self._thread.call(self._run.cancel())
 
     def retry(self, *, failed_only: bool = True) -> WorkflowView:
-        """Runs again what did not complete and what depends on it, or everything."""
+        """Reruns the workflow's incomplete steps, or all steps; see `Run.retry`."""
         return self._thread.call(self._run.retry(failed_only=failed_only))
 
     def wait(self, timeout: Duration | None = None) -> WorkflowView:
-        """The workflow once it is over, whatever its end. ResultTimeout after `timeout`."""
+        """Waits until the workflow has finished and returns it; see `Run.wait`."""
         return self._thread.call(self._run.wait(timeout))
 
     def result(self, timeout: Duration | None = None) -> Any:
-        """What the last step returned; raises like `Run.result`."""
+        """Waits for the workflow and returns its last step's result; see `Run.result`."""
         return self._thread.call(self._run.result(timeout))
 
 
 def _wrap(value: Any, thread: LoopThread) -> Any:
-    """Handles keep talking to the cluster, so they must be blocking too; data stays data."""
-    from .resources.workflows import Run  # whom the client has imported by now
+    """Replaces handles and runs in a result with their blocking versions."""
+    from .resources.workflows import Run  # The client has already imported this module.
 
     if isinstance(value, Handle):
         return SyncHandle(value, thread)
@@ -459,8 +459,9 @@ def _wrap(value: Any, thread: LoopThread) -> Any:
 class SyncClient(_SyncView, _Calls):
     """`Client` with blocking methods: `client.jobs.get(id)`, `client.submit(name).result()`.
 
-    One is enough for a whole program: it serves any number of threads at once, and goes on in
-    processes that were forked from this one. Opens nothing before its first call."""
+    It takes the same arguments as `Client`. One instance is enough for a whole program, because it
+    is safe across threads and forks. It opens no connection before its first call.
+    """
 
     def __init__(
         self,
@@ -488,7 +489,7 @@ class SyncClient(_SyncView, _Calls):
         )
 
     def handle(self, job_id: str) -> SyncHandle[Any]:
-        """A handle for a job known by its id."""
+        """Returns a handle for an existing job, without contacting the cluster."""
         return SyncHandle(self._own.client.handle(job_id), self._own.thread)
 
     def __enter__(self) -> Self:

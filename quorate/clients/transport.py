@@ -1,7 +1,7 @@
-"""One HTTP conversation with a cluster of interchangeable nodes, through failovers.
+"""Sends HTTP requests to the cluster, with retries and failover between nodes.
 
-Repeats a request only where repeating cannot do it twice: nothing was sent, the node refused
-before doing anything, or the request carries an idempotency key. Knows nothing of jobs.
+A request is retried only if it cannot take effect twice: nothing was sent, the node refused it
+before applying it, or the request is idempotent. This module knows nothing about jobs.
 
 The blocking and the async client share these rules; `connection.blocking` explains how.
 """
@@ -51,7 +51,7 @@ from .connection.sockets import Sockets
 from .connection.tls_probe import speaks_tls
 from .texts.masking import masked
 
-# How fresh a read is: what the asked node has, what the leader has, or all that was acknowledged.
+# How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
 Consistency = Literal["stale", "leader", "linearizable"]
 
 PAYLOADS_HEADER = "X-Quorate-Payloads"
@@ -82,8 +82,8 @@ _decode_json = msgspec.json.Decoder().decode
 
 
 def node_list(nodes: str | Sequence[str] | None) -> list[str]:
-    """Base URLs from a comma string, a list, or QUORATE_NODES; the scheme may be left out. Raises
-    ValueError."""
+    """Parses base URLs from a comma-separated string, a list or QUORATE_NODES. The scheme defaults
+    to http. Raises ValueError."""
     if nodes is None:
         # At port 8000 Django's own server would answer 404 to everything.
         local = DEFAULT_NODES[:-1] if "django" in sys.modules else DEFAULT_NODES
@@ -93,8 +93,8 @@ def node_list(nodes: str | Sequence[str] | None) -> list[str]:
     urls = [url if "://" in url else f"http://{url}" for url in written if url]
     if wrong := next((url for url in urls if not is_url(url)), None):
         raise ValueError(
-            f"{masked(wrong)!r} is no address of a node: write one like http://127.0.0.1:8001, and "
-            "several with commas"
+            f"{masked(wrong)!r} is not a valid node address: write it like "
+            "http://127.0.0.1:8001, and separate several with commas"
         )
     if not urls:
         raise ValueError("no node addresses: give at least one, e.g. http://127.0.0.1:8001")
@@ -102,7 +102,7 @@ def node_list(nodes: str | Sequence[str] | None) -> list[str]:
 
 
 class Response(NamedTuple):
-    """A complete answer. `is_repeated`: to a request that may have been applied before."""
+    """A complete response. `is_repeated` is true if an earlier try may have been applied."""
 
     status: int
     headers: Mapping[str, str]
@@ -110,7 +110,7 @@ class Response(NamedTuple):
     is_repeated: bool = False
 
     def json(self) -> Any:
-        """The body as JSON; QuorateError when the node answered something else."""
+        """Parses the body as JSON. Raises QuorateError if it is not JSON."""
         if not self.body:
             return None
         try:
@@ -130,10 +130,11 @@ class _Failure(NamedTuple):
 
 
 class Transport:
-    """HTTP requests to the leader if that is one of `nodes`, else to the last one that answered.
+    """Sends requests to the leader if its URL is known, and otherwise to the last working node.
 
-    Any node would do, but the others pass on what changes something, which takes a hop more.
-    `nodes` begins with what was given and follows the members of the cluster."""
+    Any node can serve a request, but followers forward writes, which costs an extra hop. `nodes`
+    starts as the configured list and then tracks the cluster's members.
+    """
 
     def __init__(
         self,
@@ -145,8 +146,8 @@ class Transport:
         on_trouble: Callable[[str], None] | None = None,
         credentials: Credentials | None = None,
     ) -> None:
-        """`consistency` is added to every GET that names none. `on_trouble` hears why a request is
-        tried again."""
+        """`consistency` is the default for GET requests. `on_trouble` is called with the reason for
+        each retry."""
         self.credentials = credentials or Credentials()
         self._addresses = Addresses(node_list(nodes))
         self.nodes = self._addresses.nodes
@@ -160,16 +161,16 @@ class Transport:
         self._following: FollowingThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
         self._is_closed = False
-        self._was_answered = False  # so that the addresses are right
-        # Of what can be sent in parts; less once somebody on the way has refused as much.
+        self._was_answered = False  # Once a node has responded, the TLS probe is skipped.
+        # The size limit of one batch request. It shrinks after a node or proxy refuses one.
         self.part_bytes_max = PART_BYTES_MAX
-        self.takes_alike = False  # batches whose jobs say only once what they have in common
-        self.hides_payloads = False  # whether an answer came without them, for want of a right
+        self.takes_alike = False  # Whether the nodes accept the compact batch format.
+        # Whether a response hid payloads because the key may not read them.
+        self.hides_payloads = False
 
     def session(self) -> aiohttp.ClientSession:
-        """The session of the running loop.
-
-        Raises ClientClosed: nobody would close what a late call opens."""
+        """Returns the aiohttp session of the running loop. Raises ClientClosed after `close`,
+        because a new session would leak."""
         return self._line().session
 
     def _line(self) -> Line:
@@ -213,7 +214,7 @@ class Transport:
                     loop.call_soon_threadsafe(line.hang_up)
 
     async def require_shown(self, job_id: str) -> None:
-        """For an output of null. Raises AccessDenied if it is none, but is not for this key."""
+        """Raises AccessDenied if a job's output is null only because this key may not read it."""
         if self.hides_payloads:
             await self.request("GET", path_of("jobs", job_id, "result"))
 
@@ -227,7 +228,7 @@ class Transport:
         replayable: bool = True,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> Any:
-        """Request with a JSON body (any encodable value), answer as plain Python values."""
+        """Sends `body` as JSON through `request`, and returns the parsed JSON response."""
         raw = None if body is None else payloads.encode(body)
         response = await self.request(
             method, path, raw, params=params, replayable=replayable, answer_seconds=answer_seconds
@@ -246,16 +247,21 @@ class Transport:
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
         waited_seconds: float = 0.0,
     ) -> Response:
-        """The first definite answer of any node.
+        """Sends a request, retrying across nodes, and returns the first successful response.
 
-        `replayable` means that the server recognises a repetition (by its idempotency key or by
-        the nature of the request), else a lost answer ends the call. Raises Unavailable when
-        `retry_seconds` are over, OutcomeUnknown when the request may have been applied, and the
-        class that fits the problem document for any other refusal.
+        The first try gets at least ten seconds, however short `retry_seconds` is.
 
-        `answer_seconds` above the usual ten are what the node may take by the nature of the
-        request, and come on top. The first try has ten, however short `retry_seconds` is.
-        `waited_seconds` of them have passed already.
+        Args:
+            replayable: Whether the request is idempotent, by nature or by its key. If False, a lost
+                response ends the call.
+            answer_seconds: The timeout of one try. Time beyond ten seconds, as for a long poll,
+                does not count towards `retry_seconds`.
+            waited_seconds: The part of `retry_seconds` that the caller has already used.
+
+        Raises:
+            Unavailable: No node handled the request within `retry_seconds`.
+            OutcomeUnknown: The request may or may not have been applied.
+            QuorateError: The cluster refused the request. The subclass matches the error code.
         """
         body, head = (None, {}) if body is None else _with_head(body)
         head.update(headers or ())
@@ -265,18 +271,18 @@ class Transport:
         retry_seconds, connect_seconds = self.retry_seconds, CONNECT_TIMEOUT_SECONDS
         if retry_seconds is None:
             retry_seconds = default_seconds()
-            # Machines that are off do not refuse: each shall have been asked by then.
+            # A machine that is off never refuses a connection, so leave time to try every node.
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
         if method == "POST" and "Idempotency-Key" not in head:
             head |= _new_key(path, retry_seconds + answer_seconds)
         give_up_at = blocking.now() + retry_seconds - waited_seconds
         held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
-        # What is cut short may have been applied: whoever must not repeat it had better not begin.
+        # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
         reserve_seconds = 0.0 if replayable else min(2.0, retry_seconds / 5)
-        unknown: OutcomeUnknown | None = None  # which no later refusal makes undone
-        refusal: QuorateError | None = None  # which says more than the silence after it
-        silent: dict[str, str] = {}  # nodes that were asked in vain, and how it went last
+        unknown: OutcomeUnknown | None = None  # A later refusal does not resolve this.
+        refusal: QuorateError | None = None  # More informative than a later timeout.
+        silent: dict[str, str] = {}  # The last error of each node that failed.
         tries, unspent_seconds = 0, held_seconds
         while True:
             timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
@@ -298,7 +304,7 @@ class Transport:
             give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
             pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
             left_seconds = give_up_at - blocking.now() - pause
-            # A last try that had hardly any time says no more than that.
+            # Keep the earlier error if the last try had hardly any time.
             is_short = timeout.total < connect_seconds
             silent[node] = (is_short and silent.get(node)) or str(outcome.error)
             if outcome.error.status:
@@ -317,11 +323,11 @@ class Transport:
 
     @property
     def patience_seconds(self) -> float:
-        """How long a call goes on without an answer."""
+        """The effective retry time: `retry_seconds`, or the default for this process."""
         return default_seconds() if self.retry_seconds is None else self.retry_seconds
 
     async def pause(self, seconds: float, trouble: object) -> None:
-        """Before a call is tried again. Raises ClosedMeanwhile."""
+        """Sleeps before a retry. Raises ClosedMeanwhile if the client has been closed."""
         if not self._is_closed:
             await blocking.sleep(seconds)
         if self._is_closed:
@@ -346,7 +352,7 @@ class Transport:
         except QuorateError as error:
             error.is_repeated = is_repeated
             if is_repeated and method == "DELETE" and error.code.startswith("unknown_"):
-                return Response(204, {}, b"", True)  # it is gone, as was asked for
+                return Response(204, {}, b"", True)  # An earlier try has deleted it.
             raise
         if isinstance(outcome, _Failure):
             self._leave(node, is_silent=not outcome.error.status)
@@ -362,15 +368,15 @@ class Transport:
 
     @property
     def node(self) -> str:
-        """The one that the next request goes to."""
+        """The base URL of the node that receives the next request."""
         return self._node
 
     def leave(self, node: str) -> None:
-        """It gave no answer to a request that was made without this class."""
+        """Reports that `node` did not respond to a request that bypassed `request`."""
         self._leave(node, is_silent=True)
 
     def _leave(self, node: str, *, is_silent: bool) -> None:
-        """The next one, unless another request has gone on already."""
+        """Records a failure of `node` and switches to the next node, unless that has happened."""
         now = time.monotonic()
         self._addresses.left(node, now, is_silent=is_silent)
         if self._node == node:
@@ -406,18 +412,18 @@ class Transport:
             return _Failure(Unavailable(f"cannot reach {node}: {error}"), applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if not self._was_answered and await speaks_tls(node):
-                told = f"{node} speaks https: write https://{node.partition('://')[2]}"
-                return _Failure(Unavailable(told), applied=False)
+                message = f"{node} speaks https: write https://{node.partition('://')[2]}"
+                return _Failure(Unavailable(message), applied=False)
             text = str(error) or type(error).__name__
             return _Failure(Unavailable(f"{node} gave no answer: {text}"), applied=True)
         if response.status < 400:
             return response
-        return _judge(response)
+        return _classify_error(response)
 
 
 def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
-    """How much of a failed try was no outage yet: a node that dies may have held the request until
-    then, as it was asked to. One that let the time run out may have been silent all along."""
+    """Returns how much of a failed try was a normal long poll instead of an outage. A try that
+    timed out counts as an outage, because the node may have been down all along."""
     has_arrived = failure.applied or failure.error.status
     is_in_time = took_seconds < timeout.total - TIMER_SLACK_SECONDS
     return took_seconds if has_arrived and is_in_time else 0.0
@@ -432,20 +438,20 @@ def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
-    said = {name: value for name, value in params.items() if value is not None}
-    return {name: value if isinstance(value, list) else str(value) for name, value in said.items()}
+    given = {name: value for name, value in params.items() if value is not None}
+    return {name: value if isinstance(value, list) else str(value) for name, value in given.items()}
 
 
 def refuse(response: Response) -> Exception:
-    """The error that fits a refusal, definite or not."""
+    """Returns the exception for an error response, whether or not the error is retryable."""
     try:
-        return _judge(response).error
+        return _classify_error(response).error
     except QuorateError as error:
         return error
 
 
-def _judge(response: Response) -> _Failure:
-    """Raises a definite refusal; returns what may be tried again."""
+def _classify_error(response: Response) -> _Failure:
+    """Raises the error of a response if it is final, and returns it as a failure if retryable."""
     try:
         problem = response.json()
     except QuorateError:
@@ -463,10 +469,11 @@ def _judge(response: Response) -> _Failure:
 
 
 def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
-    """Full jitter, doubling once per round over the nodes.
+    """Returns the jittered backoff, which doubles with each round over the nodes.
 
-    A node's Retry-After counts from the second round on: in the first one another node may know
-    the new leader already."""
+    Retry-After is ignored in the first round, because another node may already know the new
+    leader.
+    """
     rounds = min((tries - 1) // nodes, 8)
     longest = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2**rounds)
     if asked is not None and rounds > 0:

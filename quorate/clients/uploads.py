@@ -1,6 +1,6 @@
-"""Files onto addresses: one PUT for http(s), the library fsspec for `s3://` and whatever else.
+"""Uploads files: with one PUT to http(s) URLs, and through fsspec to others such as `s3://`.
 
-An address may be signed or have a password in it, so nothing here tells more than where it leads.
+URLs may contain signatures or passwords, so error messages leave those out.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from ..wire.outgoing.pieces import put_file
 from .files import NewFile
 from .texts.masking import USER
 
-ANSWER_SECONDS = 120.0  # once all of it is sent
+ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
 ADDRESS = re.compile(rf"(?<=://)(?:{USER})?([^\s?#'\"]*)[^\s'\"]*")
 
 
 def is_address(text: str) -> bool:
-    """Rather than the path of a file."""
+    """Returns whether `text` is a URL instead of a file path."""
     return "://" in text
 
 
 def without_credentials(text: str) -> str:
-    """All addresses in it without user and parameters."""
+    """Removes the user, password and query string from every URL in `text`."""
     return ADDRESS.sub(r"\1", text)
 
 
@@ -41,13 +41,15 @@ def require_known(address: str) -> None:
         fsspec.get_filesystem_class(address.partition("://")[0])
     except (ImportError, ValueError) as error:
         raise QuorateError(
-            f"{without_credentials(address)} cannot be written to ({error}): it needs pip install "
-            "'quorate[stores]' and the package for such addresses, or use a signed https address"
+            f"{without_credentials(address)} cannot be written to ({error}): run pip "
+            "install 'quorate[stores]' and install the fsspec package for this URL "
+            "scheme, or use a signed https address"
         ) from error
 
 
 async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> None:
-    """Unavailable when the file did not get there, QuorateError when it was refused."""
+    """Uploads a file. Raises Unavailable if the transfer fails, and QuorateError if it is
+    refused."""
     try:
         if _takes_put(address):
             await _put(session, path, address)
@@ -55,7 +57,7 @@ async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> No
             await asyncio.to_thread(_store, path, address)
     except QuorateError:
         raise
-    except Exception as error:  # of whatever library stands behind the address
+    except Exception as error:  # Each storage library has its own exceptions.
         why = without_credentials(f"{address}: {str(error) or type(error).__name__}")
         raise Unavailable(f"the file did not reach {why}") from error
 
@@ -65,15 +67,15 @@ def _takes_put(address: str) -> bool:
 
 
 async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
-    """From a file, so that its length is known: object stores refuse a body in chunks."""
+    """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
     timeout = aiohttp.ClientTimeout(total=None, sock_read=ANSWER_SECONDS)
     with path.open("rb") as file:
         async with session.put(
             url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"]
         ) as answer:
             if answer.status >= 400:
-                told = f"{url} refused the file: {answer.status} {(await answer.text())[:500]}"
-                raise QuorateError(without_credentials(told))
+                message = f"{url} refused the file: {answer.status} {(await answer.text())[:500]}"
+                raise QuorateError(without_credentials(message))
 
 
 def _store(path: Path, address: str) -> None:

@@ -1,5 +1,7 @@
-"""Typed views of what the API answers. Unknown fields are ignored, so that an older client reads
-a newer server; every field but the identity has a default, so that the reverse holds too.
+"""The types of API responses, and their decoder.
+
+Unknown fields are ignored, so an older client can read a newer server. Every field except the id
+has a default, so a newer client can read an older server.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ T = TypeVar("T")
 
 
 def read(raw: bytes, kind: type[T]) -> T:
-    """`raw` JSON as a `kind`; QuorateError when the server speaks another dialect."""
+    """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match."""
     try:
         return msgspec.json.decode(raw, type=kind, strict=False)
     except msgspec.ValidationError as first:

@@ -1,8 +1,8 @@
-"""Waits for many jobs at once without drowning the cluster in requests.
+"""Waits for many jobs at once without flooding the cluster with requests.
 
-Some each hold a blocking request, which answers the moment a job ends; the crowd beyond them shares
-one status request per round. Whenever a blocking request is over, the newest job of the crowd gets
-its place, as jobs often wait for those that came after them.
+Up to BLOCKING_MAX waits each hold a long poll. All further waits share periodic bulk status
+requests. When a long poll ends, the newest waiting job takes it over, because older jobs often wait
+for newer ones.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from .connection.blocking import is_blocking, on_loop
 from .views import FINISHED, ItemResult, JobView
 
 BLOCKING_MAX = 64
-TOLD_MAX = 1_000
-READS_MAX = 32  # answers fetched at the same time for the crowd
+WARNINGS_MAX = 1_000
+READS_MAX = 32  # The most concurrent job fetches for waits without a long poll.
 ASK_IDS_MAX = 500
 ROUND_FIRST_SECONDS = 0.05
 ROUND_MAX_SECONDS = 1.0
-STALE_MAX = 1_000  # who left the crowd and still stands in its order
+STALE_MAX = 1_000  # The heap is rebuilt when it has about this many obsolete entries.
 
 Get = Callable[[str, float | None], Awaitable[JobView]]
 Ask = Callable[[Sequence[str]], Awaitable[Sequence[ItemResult]]]
@@ -35,8 +35,8 @@ class _Reported:
         self._told: set[tuple[str, str]] = set()
 
     def is_news(self, queue: str, name: str) -> bool:
-        """Whether nothing was said of such jobs yet."""
-        if (queue, name) in self._told or len(self._told) >= TOLD_MAX:
+        """Returns True the first time that it is called for this queue and task."""
+        if (queue, name) in self._told or len(self._told) >= WARNINGS_MAX:
             return False
         self._told.add((queue, name))
         return True
@@ -57,7 +57,7 @@ class BlockingWaiter(_Reported):
         self._waiting: set[object] = set()  # Unlike a counter, a set needs no lock.
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
-        """The job once it is finished, or as it is after `seconds`."""
+        """Returns the job when it finishes, or in its current state after `seconds`."""
         if len(self._waiting) >= BLOCKING_MAX or not is_blocking():
             await on_loop()
             return await self._shared().wait(job_id, seconds)
@@ -69,26 +69,27 @@ class BlockingWaiter(_Reported):
 
 
 class Waiter(_Reported):
-    """Follows jobs of one client on one event loop."""
+    """Waits for the jobs of one client on one event loop."""
 
     def __init__(self, get: Get, ask: Ask) -> None:
         super().__init__()
         self._get = get
         self._ask = ask
         self._blocking = 0
-        # Job id -> who waits for it, and learns whether there is a place for a blocking request.
+        # Job id -> futures of its waiters. True grants a long poll; False means that the job ended.
         self._waiters: dict[str, set[asyncio.Future[bool]]] = {}
-        self._newest: list[tuple[int, str]] = []  # a heap; some have left
+        # A heap, newest job first, that may contain obsolete entries.
+        self._newest: list[tuple[int, str]] = []
         self._watcher: asyncio.Task[None] | None = None
         self._reads = asyncio.Semaphore(READS_MAX)
 
     @property
     def is_crowded(self) -> bool:
-        """Whether one more shall ask as little as it can."""
+        """Whether all long polls are in use, so that further waits should send few requests."""
         return self._blocking >= BLOCKING_MAX
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
-        """The job once it is finished, or as it is after `seconds`."""
+        """Returns the job when it finishes, or in its current state after `seconds`."""
         if self._blocking < BLOCKING_MAX:
             self._blocking += 1
             return await self._block(job_id, seconds)
@@ -110,7 +111,7 @@ class Waiter(_Reported):
             self._pass_on()
 
     def _pass_on(self) -> None:
-        """A blocking request is over."""
+        """Hands a freed long poll to the newest waiting job."""
         while self._newest:
             for future in self._waiters.get(heapq.heappop(self._newest)[1], ()):
                 if not future.done():
@@ -119,7 +120,7 @@ class Waiter(_Reported):
         self._blocking -= 1
 
     async def _wait_together(self, job_id: str, seconds: float) -> bool:
-        """Until the job has ended or `seconds` are over; True if there is a place before."""
+        """Waits until the job ends or `seconds` pass. Returns True early if a long poll is free."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
         waiters, waiting = self._waiters, self._waiters.setdefault(job_id, set())
@@ -144,7 +145,7 @@ class Waiter(_Reported):
         return future.done() and future.result()
 
     async def _watch(self) -> None:
-        """Asks for everyone in rounds, more often while jobs are ending."""
+        """Polls the status of all waiting jobs, more often while jobs are finishing."""
         pause = ROUND_FIRST_SECONDS
         try:
             while self._waiters:
@@ -152,9 +153,9 @@ class Waiter(_Reported):
                 pause = ROUND_FIRST_SECONDS if ended else min(ROUND_MAX_SECONDS, pause * 1.5)
                 await asyncio.sleep(pause)
         except Exception as error:
-            told = ClosedMeanwhile() if type(error) is ClientClosed else error
+            failure = ClosedMeanwhile() if type(error) is ClientClosed else error
             for job_id in list(self._waiters):
-                self._end(job_id, told)
+                self._end(job_id, failure)
         finally:
             self._watcher = None
 
@@ -168,7 +169,7 @@ class Waiter(_Reported):
         return ended
 
     def _end(self, job_id: str, error: Exception | None = None) -> bool:
-        """False if nobody waits for it any more."""
+        """Wakes the job's waiters, and returns whether there were any."""
         waiting = self._waiters.pop(job_id, set())
         for future in waiting:
             if future.done():
@@ -177,10 +178,10 @@ class Waiter(_Reported):
                 future.set_result(False)
             else:
                 future.set_exception(error)
-                future.exception()  # who gave up in this moment must not cause a warning
+                future.exception()  # Avoids asyncio's warning if the waiter has just left.
         return bool(waiting)
 
 
 def _order(job_id: str) -> tuple[int, str]:
-    """Ids grow. One that is none is refused by the cluster."""
+    """Returns a heap key that sorts the newest (highest) job id first."""
     return -int(job_id) if job_id.isdecimal() else 0, job_id

@@ -1,4 +1,4 @@
-"""Alerts: what shall not be. Incidents: when it was."""
+"""Request and response types for alert rules and their incidents."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from .parsing.job_fields import Label
 WINDOW_SECONDS_MAX = 3_600
 QUIET_SECONDS = 300.0
 
-# What can be watched.
+# The values that an alert can watch, with their descriptions.
 WATCHED = {
-    "failures": "jobs that failed one after the other, the last ones of all",
-    "failure_rate": "the part of all jobs that ended in the window and failed, 0.05 is 5 %",
+    "failures": "the number of most recent jobs that failed in a row",
+    "failure_rate": "the fraction of the jobs finished in the window that failed, 0.05 is 5 %",
     "waiting": "jobs that are due and wait",
-    "oldest": "seconds for which the oldest of them has waited",
-    "workers": "workers that take such jobs: fires when there are fewer",
-    "utilisation": "the part of all slots that is taken",
-    "undos": "failed workflows of which an undo has failed for good, too",
+    "oldest": "seconds for which the oldest due job has waited",
+    "workers": "workers that can take such jobs; fires when there are fewer than the limit",
+    "utilisation": "the fraction of all slots that is in use",
+    "undos": "failed workflows in which an undo (compensation) has also failed permanently",
     "silence": "seconds without a job that succeeded",
     "checkins": "check-ins that are late, have failed or run for too long",
 }
@@ -41,39 +41,44 @@ Pause = Annotated[float, Meta(ge=0, le=30 * 86_400)]
 
 
 class AlertRequest(Request):
-    """All that holds from now on. At most one of `queue`, `task`, `schedule` and `checkin`; `*`:
-    each by itself."""
+    """The complete definition of an alert. Give at most one of `queue`, `task`, `schedule` and
+    `checkin`. The value `*` watches each one separately."""
 
     watch: Annotated[
         Watch, Meta(description=" ".join(f"{name}: {text}." for name, text in WATCHED.items()))
     ]
-    limit: Annotated[float, Meta(gt=0, description="Reached, it fires.")]
+    limit: Annotated[float, Meta(gt=0, description="The threshold at which the alert fires.")]
     queue: Of | None = None
     task: Of | None = None
     schedule: Of | None = None
     window_seconds: (
         Annotated[
             float,
-            Meta(ge=60, le=WINDOW_SECONDS_MAX, description="Of failure_rate; left out, 600."),
+            Meta(
+                ge=60,
+                le=WINDOW_SECONDS_MAX,
+                description="The window of failure_rate. Default: 600.",
+            ),
         ]
         | None
     ) = None
     for_seconds: Annotated[
-        Pause, Meta(description="Somebody is told when it has lasted for so long.")
+        Pause, Meta(description="How long the condition must last before the alert fires.")
     ] = 0
     quiet_seconds: Annotated[
-        Pause, Meta(description="It is over when it has been away for so long.")
+        Pause, Meta(description="How long the condition must be absent to end the incident.")
     ] = QUIET_SECONDS
     notify: Annotated[list[Label], Meta(max_length=20, description="Names of channels.")] = []
     note: Annotated[
-        str, Meta(max_length=2_000, description="Stands in every message: what to do.")
+        str, Meta(max_length=2_000, description="Included in every notification, e.g. what to do.")
     ] = ""
     checkin: Of | None = None
 
 
 class IncidentView(Answer):
-    """`subject`: the queue, task, schedule or check-in; null: the cluster. `fired_at` null: it is
-    too young to be told. `over_at` null: it goes on."""
+    """A period in which an alert's condition held. `subject` is the queue, task, schedule or
+    check-in, or null for the cluster. `fired_at` is null until the condition has lasted long
+    enough, and `over_at` is null while the incident is open."""
 
     id: str
     alert: str
@@ -87,7 +92,7 @@ class IncidentView(Answer):
 
 
 class AlertView(Answer):
-    """`incidents` are those that go on, the first ones; `open` is how many there are."""
+    """An alert rule. `open` counts its open incidents, and `incidents` lists the first of them."""
 
     name: str
     watch: str

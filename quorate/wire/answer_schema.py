@@ -1,7 +1,8 @@
-"""Whether an answer is of the type that a question expects, which is saved as JSON Schema.
+"""Validates a person's answer to a question against the question's JSON Schema.
 
-Only what types of Python lead to is known: a node shall neither load what a schema points to, nor
-run the patterns of others. A schema that says more is refused when the question is asked.
+Only the keywords that Python types generate are supported, because a node must not load remote
+schemas or run untrusted patterns. A schema with other keywords is rejected when the question is
+asked.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ import msgspec
 
 Schema = Mapping[str, Any]
 
-STEPS_MAX = 10_000  # places times parts of the schema
-# Other work is counted in items of lists and objects, and in stretches of text.
+STEPS_MAX = 10_000  # The limit on checks of one value against one subschema.
+# Other work is counted in list items, object fields and chunks of text.
 WORK_MAX = 200_000
 CHARACTERS_PER_ITEM = 128
 DEPTH_MAX = 60
@@ -27,7 +28,7 @@ SHOWN_CHARACTERS = 60
 CHOICES_SHOWN = 12
 TAKES = "this takes "
 
-# By the name of a type: what it takes, and how people call that.
+# JSON Schema type -> the accepted Python types, and its name in messages.
 TYPES: dict[str, tuple[tuple[type, ...], str]] = {
     "boolean": ((bool,), "true or false"),
     "integer": ((int,), "a whole number"),
@@ -52,22 +53,23 @@ SILENT = frozenset((
 
 
 class Misfit(NamedTuple):
-    """`pointer` is the place within the answer."""
+    """A validation error. `pointer` is its location in the answer."""
 
     pointer: str
     text: str
 
 
 def misfit(schema: Schema, value: Any) -> Misfit | None:
-    """The first place at which the value is something else, with what belongs there."""
+    """Returns the first validation error of `value`, or None if it is valid."""
     try:
-        return next(_Look(schema).at(schema, value, "", 0), None)
+        return next(_Validator(schema).at(schema, value, "", 0), None)
     except _TooLong:
-        return Misfit("", "this is too long, or nested too deeply: say it in fewer words")
+        return Misfit("", "this is too long, or nested too deeply: shorten the answer")
 
 
 def unknown_part(schema: Any) -> str:
-    """What the schema says that nobody here can check; "" if there is nothing."""
+    """Describes the schema's first unsupported feature. Returns an empty string if there is
+    none."""
     parts, seen = [schema], 0
     while parts:
         part, seen = parts.pop(), seen + 1
@@ -75,14 +77,14 @@ def unknown_part(schema: Any) -> str:
             continue
         if not isinstance(part, dict) or seen > STEPS_MAX:
             return "parts that are no schema"
-        for name, said in part.items():
-            if name == "format" and not (isinstance(said, str) and said in FORMATS):
-                return f"format {said!s:.60}"
-            if name == "$ref" and _resolved(schema, said) is None:
-                return f"$ref {said!s:.60}"
+        for name, argument in part.items():
+            if name == "format" and not (isinstance(argument, str) and argument in FORMATS):
+                return f"format {argument!s:.60}"
+            if name == "$ref" and _resolved(schema, argument) is None:
+                return f"$ref {argument!s:.60}"
             if name not in CHECKS and name not in SILENT:
                 return f"{name!s:.60}"
-            if not _is_of_its_kind(name, said):
+            if not _is_of_its_kind(name, argument):
                 return f"{name} of another type"
         parts += _inner(part)
     return ""
@@ -104,17 +106,17 @@ KINDS: dict[str, tuple[type, ...]] = {
 }
 
 
-def _is_of_its_kind(name: str, said: Any) -> bool:
+def _is_of_its_kind(name: str, argument: Any) -> bool:
     if name == "type":
-        names = said if isinstance(said, list) else [said]
+        names = argument if isinstance(argument, list) else [argument]
         return all(isinstance(each, str) and each in TYPES for each in names)
     if name == "required":
-        return isinstance(said, list) and all(isinstance(each, str) for each in said)
-    return name not in KINDS or isinstance(said, KINDS[name])
+        return isinstance(argument, list) and all(isinstance(each, str) for each in argument)
+    return name not in KINDS or isinstance(argument, KINDS[name])
 
 
 def _resolved(root: Schema, reference: Any) -> Schema | None:
-    """`#` or `#/$defs/Name`; schemas made of types have no others."""
+    """Resolves a `$ref` of the form `#` or `#/$defs/Name`. Returns None for any other."""
     if reference == "#":
         return root
     beginning, _, name = str(reference).rpartition("/")
@@ -128,7 +130,7 @@ Misfits = Iterator[Misfit]
 
 
 class _Here(NamedTuple):
-    """A value, where it stands, and the part of the schema that it is held to."""
+    """The value being validated, with its location and its subschema."""
 
     value: Any
     place: str
@@ -143,7 +145,7 @@ class _TooLong(Exception):
     pass
 
 
-class _Look:
+class _Validator:
     def __init__(self, root: Schema) -> None:
         self.root = root
         self.steps = 0
@@ -153,7 +155,7 @@ class _Look:
         self._shown: dict[int, str] = {}
 
     def charge(self, *things: Any) -> None:
-        """Counts the work of going through these lists, objects or texts once."""
+        """Adds the cost of scanning these values to the work done. Raises _TooLong at the limit."""
         for each in things:
             if isinstance(each, str):
                 self._work += len(each) // CHARACTERS_PER_ITEM
@@ -163,7 +165,7 @@ class _Look:
             raise _TooLong
 
     def is_among(self, value: Any, choices: list[Any]) -> bool:
-        """Plain choices are looked up in a set, so a long list costs nothing for each value."""
+        """Returns whether `value` is in `choices`. Scalars are looked up in a cached set."""
         if id(choices) not in self._choices:
             self._choices[id(choices)] = (
                 {(type(each), each) for each in choices if not isinstance(each, list | dict)},
@@ -176,7 +178,7 @@ class _Look:
         return value in compound
 
     def shown(self, value: Any) -> str:
-        """The beginning of a value as JSON, which is encoded once however often it is refused."""
+        """Returns the start of a value's JSON for an error message, and caches it."""
         if id(value) not in self._shown:
             text = msgspec.json.encode(value).decode()
             is_long = len(text) > SHOWN_CHARACTERS
@@ -189,65 +191,66 @@ class _Look:
             raise _TooLong
         if isinstance(schema, bool):
             if not schema:
-                yield Misfit(place, "nothing may stand here")
+                yield Misfit(place, "no value is allowed here")
             return
         self.charge(place, schema)
         here = _Here(value, place, depth + 1, schema)
-        for name, said in schema.items():
+        for name, argument in schema.items():
             if (check := CHECKS.get(name)) is not None:
-                yield from check(self, said, here)
+                yield from check(self, argument, here)
 
 
-def _wanted(look: _Look, here: _Here, called: str) -> Misfit:
-    look.charge(called)
-    return Misfit(here.place, f"{TAKES}{called}, not {look.shown(here.value)}")
+def _wanted(validator: _Validator, here: _Here, called: str) -> Misfit:
+    validator.charge(called)
+    return Misfit(here.place, f"{TAKES}{called}, not {validator.shown(here.value)}")
 
 
-def _reference(look: _Look, said: Any, here: _Here) -> Misfits:
-    look.charge(said)
-    yield from look.at(_resolved(look.root, said), here.value, here.place, here.depth)
+def _reference(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    validator.charge(argument)
+    yield from validator.at(_resolved(validator.root, argument), here.value, here.place, here.depth)
 
 
-def _type(look: _Look, said: Any, here: _Here) -> Misfits:
-    names = said if isinstance(said, list) else [said]
-    look.charge(names)
+def _type(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    names = argument if isinstance(argument, list) else [argument]
+    validator.charge(names)
     for name in names:
-        is_bool = isinstance(here.value, bool)  # which is an integer to Python
+        is_bool = isinstance(here.value, bool)  # In Python, bool is a subclass of int.
         if isinstance(here.value, TYPES[name][0]) and is_bool == (name == "boolean"):
             return
     called = " or ".join(TYPES[name][1] for name in names)
     if "object" in names and (fields := here.schema.get("required")):
         called += f" with {', '.join(map(str, fields[:CHOICES_SHOWN]))}"
-    yield _wanted(look, here, called)
+    yield _wanted(validator, here, called)
 
 
-def _format(look: _Look, said: Any, here: _Here) -> Misfits:
-    kind, called = FORMATS[said]
+def _format(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    kind, called = FORMATS[argument]
     if isinstance(here.value, str):
-        look.charge(here.value)
+        validator.charge(here.value)
         try:
             msgspec.convert(here.value, kind)
         except msgspec.ValidationError:
-            yield _wanted(look, here, called)
+            yield _wanted(validator, here, called)
 
 
-def _enum(look: _Look, said: Any, here: _Here) -> Misfits:
-    if not look.is_among(here.value, said):
-        choices = ", ".join(msgspec.json.encode(each).decode() for each in said[:CHOICES_SHOWN])
-        more = ", ..." if len(said) > CHOICES_SHOWN else ""
-        yield _wanted(look, here, f"one of {choices}{more}" if len(said) > 1 else choices)
+def _enum(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    if not validator.is_among(here.value, argument):
+        choices = ", ".join(msgspec.json.encode(each).decode() for each in argument[:CHOICES_SHOWN])
+        more = ", ..." if len(argument) > CHOICES_SHOWN else ""
+        yield _wanted(validator, here, f"one of {choices}{more}" if len(argument) > 1 else choices)
 
 
-def _constant(look: _Look, said: Any, here: _Here) -> Misfits:
-    if type(said) is not type(here.value) or said != here.value:
-        yield _wanted(look, here, msgspec.json.encode(said).decode())
+def _constant(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    if type(argument) is not type(here.value) or argument != here.value:
+        yield _wanted(validator, here, msgspec.json.encode(argument).decode())
 
 
-def _any(look: _Look, said: Any, here: _Here) -> Misfits:
-    """If none fits, what is wrong inside of one that nearly does, or what all of them take."""
+def _any(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    """Checks `anyOf`. Reports an error inside a nearly matching option, or else lists all
+    options."""
     found: list[Misfit] = []
-    for each in said:
-        first = next(look.at(each, here.value, here.place, here.depth), None)
+    for each in argument:
+        first = next(validator.at(each, here.value, here.place, here.depth), None)
         if first is None:
             return
         found.append(first)
@@ -256,64 +259,64 @@ def _any(look: _Look, said: Any, here: _Here) -> Misfits:
         yield inside
         return
     texts = (each.text.removeprefix(TAKES).partition(", not ")[0] for each in found)
-    yield _wanted(look, here, " or ".join(dict.fromkeys(texts)))
+    yield _wanted(validator, here, " or ".join(dict.fromkeys(texts)))
 
 
-def _all(look: _Look, said: Any, here: _Here) -> Misfits:
-    for each in said:
-        yield from look.at(each, here.value, here.place, here.depth)
+def _all(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    for each in argument:
+        yield from validator.at(each, here.value, here.place, here.depth)
 
 
-def _required(look: _Look, said: Any, here: _Here) -> Misfits:
-    look.charge(said)
-    for name in said if isinstance(here.value, dict) else ():
+def _required(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    validator.charge(argument)
+    for name in argument if isinstance(here.value, dict) else ():
         # Earlier releases stored questions that require something other than names.
         if not isinstance(name, str) or name not in here.value:
             yield Misfit(here.below(name), "this is missing")
 
 
-def _properties(look: _Look, said: Any, here: _Here) -> Misfits:
-    look.charge(said)
-    for name, part in said.items() if isinstance(here.value, dict) else ():
+def _properties(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    validator.charge(argument)
+    for name, part in argument.items() if isinstance(here.value, dict) else ():
         if name in here.value:
-            yield from look.at(part, here.value[name], here.below(name), here.depth)
+            yield from validator.at(part, here.value[name], here.below(name), here.depth)
 
 
-def _others(look: _Look, said: Any, here: _Here) -> Misfits:
+def _others(validator: _Validator, argument: Any, here: _Here) -> Misfits:
     known = here.schema.get("properties", {})
-    look.charge(known)
+    validator.charge(known)
     for name, value in here.value.items() if isinstance(here.value, dict) else ():
         if name in known:
             continue
-        if said is False:
-            told = f"there is no such field, but {', '.join(known) or 'none at all'}"
-            look.charge(name, told)
-            yield Misfit(here.below(name), told)
+        if argument is False:
+            message = f"there is no such field, but {', '.join(known) or 'none at all'}"
+            validator.charge(name, message)
+            yield Misfit(here.below(name), message)
         else:
-            yield from look.at(said, value, here.below(name), here.depth)
+            yield from validator.at(argument, value, here.below(name), here.depth)
 
 
-def _first_items(look: _Look, said: Any, here: _Here) -> Misfits:
+def _first_items(validator: _Validator, argument: Any, here: _Here) -> Misfits:
     values = here.value if isinstance(here.value, list) else []
-    for at, (part, value) in enumerate(zip(said, values, strict=False)):
-        yield from look.at(part, value, here.below(at), here.depth)
+    for at, (part, value) in enumerate(zip(argument, values, strict=False)):
+        yield from validator.at(part, value, here.below(at), here.depth)
 
 
-def _items(look: _Look, said: Any, here: _Here) -> Misfits:
+def _items(validator: _Validator, argument: Any, here: _Here) -> Misfits:
     first = len(here.schema.get("prefixItems", ()))
     values = here.value if isinstance(here.value, list) else []
     for at, value in enumerate(islice(values, first, None), first):
-        yield from look.at(said, value, here.below(at), here.depth)
+        yield from validator.at(argument, value, here.below(at), here.depth)
 
 
-Check = Callable[[_Look, Any, _Here], Misfits]
+Check = Callable[[_Validator, Any, _Here], Misfits]
 
 
 def _bound(kinds: tuple[type, ...], is_kept: Callable[[Any, Any], bool], called: str) -> Check:
-    def check(look: _Look, said: Any, here: _Here) -> Misfits:
+    def check(validator: _Validator, argument: Any, here: _Here) -> Misfits:
         is_meant = isinstance(here.value, kinds) and not isinstance(here.value, bool)
-        if is_meant and not is_kept(here.value, said):
-            yield _wanted(look, here, called.format(said))
+        if is_meant and not is_kept(here.value, argument):
+            yield _wanted(validator, here, called.format(argument))
 
     return check
 
@@ -333,12 +336,16 @@ CHECKS: dict[str, Check] = {
     "additionalProperties": _others,
     "prefixItems": _first_items,
     "items": _items,
-    "minimum": _bound(NUMBER, ge, "a number from {} on"),
+    "minimum": _bound(NUMBER, ge, "a number of at least {}"),
     "maximum": _bound(NUMBER, le, "a number up to {}"),
     "exclusiveMinimum": _bound(NUMBER, gt, "a number above {}"),
     "exclusiveMaximum": _bound(NUMBER, lt, "a number below {}"),
-    "minLength": _bound((str,), lambda value, said: len(value) >= said, "{} or more characters"),
-    "maxLength": _bound((str,), lambda value, said: len(value) <= said, "at most {} characters"),
-    "minItems": _bound((list,), lambda value, said: len(value) >= said, "{} or more items"),
-    "maxItems": _bound((list,), lambda value, said: len(value) <= said, "at most {} items"),
+    "minLength": _bound(
+        (str,), lambda value, argument: len(value) >= argument, "{} or more characters"
+    ),
+    "maxLength": _bound(
+        (str,), lambda value, argument: len(value) <= argument, "at most {} characters"
+    ),
+    "minItems": _bound((list,), lambda value, argument: len(value) >= argument, "{} or more items"),
+    "maxItems": _bound((list,), lambda value, argument: len(value) <= argument, "at most {} items"),
 }

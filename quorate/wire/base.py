@@ -1,4 +1,4 @@
-"""What requests and answers have in common."""
+"""The base classes of all request and response types."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from msgspec import Meta, Struct, field
 T = TypeVar("T")
 
 Cursor = Annotated[str, Meta(max_length=256)]
-WAIT_SECONDS_MAX = 300.0  # of one request that waits for something
+WAIT_SECONDS_MAX = 300.0  # The longest long poll.
 
 Time = Annotated[datetime, Meta(extra_json_schema={"format": "date-time"})]
 JsonValue = Annotated[Any, Meta(description="Any JSON value, as it was given.")]
 
 
 def choice(*texts: str) -> Meta:
-    """Of a text in an answer: what it may be. A newer server may say something else, so readers
-    take any text."""
+    """Lists the possible values of a response field in the schema only. Clients accept any string,
+    because a newer server may add values."""
     return Meta(extra_json_schema={"enum": sorted(texts)})
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 class Answer(Struct, frozen=True):
-    """Unknown fields are ignored, so that an older client reads a newer server. Every field but the
-    identity has a default, so that the reverse holds too; a server writes all of them."""
+    """The base class of responses. Unknown fields are ignored, so an older client can read a newer
+    server. Every field except the id has a default, so the reverse works too."""
 
 
 class Request(Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Unknown fields are refused, so that a typing error is not silently a default."""
+    """The base class of requests. Unknown fields are rejected, so that typos are noticed."""
 
 
 class Page(Answer, Generic[T], frozen=True):
@@ -40,14 +40,14 @@ class Page(Answer, Generic[T], frozen=True):
 
 
 class Items(Answer, Generic[T], frozen=True):
-    """A list that has no pages."""
+    """A list that is not paginated."""
 
     items: list[T]
 
 
 class ReadAsDict(Answer):
-    """An object in an answer that programs read as a `dict`. The server makes it, and the document
-    shows it: `retry: Annotated[dict[str, Any], as_dict(RetryAnswer)]`."""
+    """The base class of nested objects that clients read as a `dict`. The server and the OpenAPI
+    document use the class: `retry: Annotated[dict[str, Any], as_dict(RetryAnswer)]`."""
 
 
 def as_dict(kind: type[ReadAsDict]) -> Meta:

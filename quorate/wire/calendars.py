@@ -1,4 +1,4 @@
-"""Calendars: named days that schedules look at."""
+"""Request and response types for calendars: named sets of days that schedules refer to."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Day = Annotated[date, Meta(extra_json_schema={"pattern": "^(19[7-9]|[2-9][0-9][0
 
 
 class LabelledDay(Request):
-    """A local date: of the time zone of the schedule that looks at it."""
+    """A date with a label. The date is local to the time zone of each schedule that uses it."""
 
     date: Day
     label: DayLabel = ""
@@ -51,15 +51,15 @@ class CalendarRequest(Request):
 
 
 class CalendarContent(Request):
-    """All of a calendar but its name, which stands in the path."""
+    """A calendar's content. Its name is in the URL path."""
 
     days: Days
     description: Description = ""
 
 
 class CalendarChange(Request):
-    """Days to add (one that is there gets the new label) and to remove (one that is not there is no
-    error)."""
+    """Days to add and to remove. Adding an existing day replaces its label, and removing a missing
+    day is not an error."""
 
     add: Days = []
     remove: Annotated[list[Day], Meta(max_length=DAYS_MAX)] = []
@@ -96,14 +96,14 @@ LocalDate = date
 
 
 class CalendarDay(Answer):
-    """A local date: of the time zone of the schedule that looks at it."""
+    """A day of a calendar. The date is local to the time zone of each schedule that uses it."""
 
     date: LocalDate
     label: str = ""
 
 
 class CalendarSummary(Answer):
-    """`day_count` days from `first` to `last`: beyond it nothing is a holiday."""
+    """A calendar without its days. It has `day_count` days from `first` to `last`."""
 
     name: str
     description: str = ""
@@ -116,7 +116,7 @@ class CalendarSummary(Answer):
 
 
 class ImportRecord(ReadAsDict):
-    """Where days came from; `release` is that of the package that named them."""
+    """One import of holidays. `release` is the version of the package that provided them."""
 
     years: list[int]
     release: str
@@ -126,8 +126,8 @@ class ImportRecord(ReadAsDict):
 
 
 class CalendarView(Answer):
-    """`imports`: where days came from, oldest first; `used_by`: schedules, a thousand
-    of them at most."""
+    """A calendar with its days. `imports` lists its imports, oldest first. `used_by` lists up to
+    1,000 schedules that use it."""
 
     name: str
     description: str = ""

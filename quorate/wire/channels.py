@@ -1,4 +1,4 @@
-"""Channels: ways to tell people of alerts."""
+"""Request and response types for notification channels."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .rules import GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
 
 HTTP = r"^(https?://[!-~]+|secret://[A-Za-z0-9_-]+)$"
 SMTP = r"^(smtps?://[!-~]+|secret://[A-Za-z0-9_-]+)$"
-# What a kind needs, and what it may have besides.
+# Channel kind -> its required fields and its optional fields.
 FIELDS: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "webhook": (("url",), ("secret",)),
     "slack": (("url",), ()),
@@ -30,16 +30,16 @@ Url = Annotated[
     str,
     Meta(
         min_length=1, max_length=2_000,
-        description="Where messages go. Of email the server: smtp://user:password@host:587, or "
-        "smtps://. Of pagerduty only for another region.",
+        description=("The destination. For email, the server: smtp://user:password@host:587 or "
+        "smtps://. For pagerduty, needed only for another region."),
     ),
 ]  # fmt: skip
 Secret = Annotated[
     str,
     Meta(
         min_length=1, max_length=2_000,
-        description="Of webhook: signs messages as standardwebhooks.com has it. Of pagerduty: the "
-        "routing key.",
+        description=("For webhook, the signing key (standardwebhooks.com). For pagerduty, "
+        "the routing key."),
     ),
 ]  # fmt: skip
 
@@ -49,9 +49,9 @@ def _misfit(request: Any) -> Broken | None:
     for field in ("url", "secret", "sender", "receivers"):
         is_given = getattr(request, field) is not None
         if field in needed and not is_given:
-            return f"/{field}", f"a channel of kind {request.kind} needs it"
+            return f"/{field}", f"a channel of kind {request.kind} needs this field"
         if is_given and field not in (*needed, *allowed):
-            return f"/{field}", f"a channel of kind {request.kind} has none"
+            return f"/{field}", f"a channel of kind {request.kind} does not take this field"
     return None
 
 
@@ -67,7 +67,8 @@ def _of_kind(kind: str) -> Schema:
 
 
 class ChannelRequest(Request):
-    """`url` and `secret` may be `secret://name`, and are never shown again."""
+    """A channel's definition. `url` and `secret` may be `secret://name`, and cannot be read
+    back."""
 
     RULES = Rules(
         Rule(_misfit, lambda _: {"anyOf": [_of_kind(kind) for kind in FIELDS]}),
@@ -81,8 +82,9 @@ class ChannelRequest(Request):
 
 
 class ChannelView(Answer):
-    """`server`: where messages go, without the rest of the address. `state`: what became of the
-    last message or test since the channel was set; if it is broken, since when and why."""
+    """A notification channel. `server` is the destination without the rest of its URL. `state` is
+    the outcome of the last message or test. For a broken channel, `broken_at` and `error` say since
+    when and why."""
 
     name: str
     kind: str
@@ -98,7 +100,7 @@ class ChannelView(Answer):
 
 
 class DeliveryView(Answer):
-    """Whether a message was taken, and what was said to it."""
+    """The outcome of sending a notification, with the receiver's response in `detail`."""
 
     delivered: bool
     detail: str = ""

@@ -1,4 +1,4 @@
-"""Requests and answers about check-ins: work that runs elsewhere and tells when it has run."""
+"""Request and response types for check-ins: heartbeat monitors for external work."""
 
 from __future__ import annotations
 
@@ -17,26 +17,30 @@ Seconds = Annotated[float, Meta(ge=1, le=YEAR_SECONDS)]
 
 
 class CheckinRequest(Request):
-    """When it is expected: exactly one of `schedule` and `every_seconds`."""
+    """A check-in's definition. Exactly one of `schedule` and `every_seconds` says when it is
+    due."""
 
     RULES = Rules(exactly_one("schedule", "every_seconds"))
 
     schedule: (
-        Annotated[str, Meta(max_length=500, description="The cron line by which it runs.")] | None
+        Annotated[str, Meta(max_length=500, description="The cron expression of its runs.")] | None
     ) = None
-    every_seconds: Annotated[Seconds, Meta(description="It is heard of so often.")] | None = None
-    timezone: Annotated[str, Meta(max_length=100, description="Of the cron line.")] = "UTC"
+    every_seconds: Annotated[Seconds, Meta(description="The time between runs.")] | None = None
+    timezone: Annotated[str, Meta(max_length=100, description="The zone of `schedule`.")] = "UTC"
     grace_seconds: Annotated[
-        Seconds, Meta(description="It is late when it was expected so long ago (5min).")
+        Seconds, Meta(description="How long after its due time a check-in is late. Default: 300.")
     ] = GRACE_SECONDS
-    longest_seconds: Annotated[Seconds, Meta(description="A run may take so long.")] | None = None
+    longest_seconds: Annotated[Seconds, Meta(description="The longest time for a run.")] | None = (
+        None
+    )
     note: Annotated[str, Meta(max_length=2_000, description="What it is, and what to do.")] = ""
 
 
 class CheckinView(Answer):
-    """`path` is where it tells, at any node: null for who may not change it. `took_seconds` is of
-    the last run that told its start, and `message` what the last one has sent. It is empty for a
-    key that may not see payloads."""
+    """A check-in and its state. `path` is the URL path that the external work calls on any node; it
+    is null for a key that may not change the check-in. `took_seconds` is the duration of the last
+    run that reported its start. `message` is what the last run sent, or empty for a key that may
+    not read payloads."""
 
     name: str
     state: State = ""

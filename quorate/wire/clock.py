@@ -1,4 +1,4 @@
-"""The time that the cluster runs at, and the clocks of its nodes."""
+"""Request and response types for the cluster's time and the nodes' clocks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from .base import Answer, Request, Time, choice
 
 
 class PeerClockView(Answer):
-    """Another member's clock as the asked node knows it. `skew_seconds`: how far it is ahead."""
+    """Another member's clock, as the responding node sees it. `skew_seconds` is how far it is
+    ahead."""
 
     id: str
     skew_seconds: float = 0.0
@@ -20,9 +21,10 @@ class PeerClockView(Answer):
 
 
 class ClockView(Answer):
-    """`now` is the time that the asked node runs at: that of its wall clock, unless this is
-    `refused`. `standing`: majority (the clocks agree), alone (nobody to compare with), unconfirmed
-    (no majority agrees), refused, or accepted (by an operator, against the majority)."""
+    """A node's clock. `now` is the time that the node uses, which is its wall clock unless that
+    is `refused`. `standing` is majority (the clocks agree), alone (no other clock to compare),
+    unconfirmed (no majority agrees), refused, or accepted (by an operator, against the
+    majority)."""
 
     COMPONENT: ClassVar[str] = "ClockStatusAnswer"
 
@@ -42,17 +44,20 @@ class ClockView(Answer):
 
 
 class ClockCorrectionRequest(Request):
-    """`dry_run`: only say what it would do."""
+    """Sets the cluster's time back. With `dry_run`, only reports what would change."""
 
     dry_run: bool = False
 
 
 class ClockCorrectionView(Answer):
-    """`before` is the cluster's time as it was, `after` that of the leader's wall clock. Without
-    `corrected` nothing was changed: it is a `dry_run`, or `ahead_seconds` is 0, as for time that is
-    ahead by no more than `clock_jump_seconds`. `wrong_since` is null if nobody knows. `schedules`
-    are planned anew from there; `jobs_waiting_again` were due by the wrong time alone; `jobs_moved`
-    keep what is left of their delay."""
+    """The result of setting the cluster's time back from `before` to `after`, the leader's wall
+    clock.
+
+    `corrected` is false after a dry run, or if the time was ahead by at most `clock_jump_seconds`.
+    `wrong_since` is when the time went wrong, if known. `schedules` counts the schedules replanned
+    from then, `jobs_waiting_again` the jobs that were due only because of the wrong time, and
+    `jobs_moved` the jobs that keep their remaining delay.
+    """
 
     before: Time | None = None
     after: Time | None = None

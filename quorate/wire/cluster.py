@@ -1,4 +1,4 @@
-"""The cluster: its members, who leads, and what all of them can read."""
+"""Request and response types for cluster membership, leadership and the feature level."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from .base import Answer, Request, choice
 
-# Languages differ in what of the control characters is a blank.
+# Control characters are listed explicitly, because regex dialects disagree about whitespace.
 ADDRESS = r"^(\[[0-9A-Fa-f:.]+\]|[^\x00-\x20\x7f-\xa0\s:/@\[\]]+):[1-9][0-9]{0,4}$(?!\n)"
 ADDRESS_RULE = "host:port, like 10.0.0.4:7001 or [fd00::4]:7001"
 
@@ -20,27 +20,27 @@ class MemberView(Answer):
     http: str | None = None
     role: str = "follower"
     connected: bool = False
-    match_index: int | None = None  # only the leader knows it of others
+    match_index: int | None = None  # Only the leader knows this for other members.
     last_contact_ms: float | None = None
     standing: str = "voter"  # or joining (becomes a voter), learner, none (not a member)
     version: str | None = None
-    releases: str | None = None  # what its plans of schedules are computed with
-    clock_skew_seconds: float | None = None  # how far its wall clock is ahead of the asked node's
-    feature_levels: tuple[int, int] | None = None  # that its release knows; null: it does not say
-    feature_level_max: int | None = None  # null: it sets no bound
-    disk_full: bool | None = None  # only the leader knows it of others
+    releases: str | None = None  # The library versions with which it computes schedules.
+    clock_skew_seconds: float | None = None  # How far its clock is ahead of the responding node's.
+    feature_levels: tuple[int, int] | None = None  # The range that it supports, if reported.
+    feature_level_max: int | None = None  # Its configured cap, if any.
+    disk_full: bool | None = None  # Only the leader knows this for other members.
 
 
 class MembersAnswer(Answer):
-    """`epoch` counts the changes of membership."""
+    """The cluster's members. `epoch` counts the membership changes."""
 
     epoch: int
     members: list[MemberView] = []
 
 
 class MemberRequest(Request):
-    """`id`: the host:port under which the other nodes reach it (its `advertise`). A `learner` keeps
-    a copy and never votes."""
+    """A node to add. `id` is the host:port at which other nodes reach it (its `advertise` setting).
+    A `learner` replicates the log but never votes."""
 
     id: Annotated[
         str, Meta(min_length=3, max_length=300, pattern=ADDRESS, description=ADDRESS_RULE)
@@ -49,12 +49,12 @@ class MemberRequest(Request):
 
 
 class FeatureLevelAnswer(Answer):
-    """What the cluster may use, so that all members can read it. `willing`: the highest level that
-    all of them let it be raised to, 0 while one has not said what it knows. `raises_in_seconds`:
-    only the leader knows when it raises the level by itself."""
+    """The cluster's feature level, the format version that all members can read. `willing` is the
+    highest level that all members allow, or 0 while one has not reported. `raises_in_seconds` is
+    the time until the automatic raise, which only the leader knows."""
 
     level: int
-    known: int  # the highest that the asked node's release knows
+    known: int  # The highest level that the responding node supports.
     willing: int
     raises_in_seconds: float | None
 
@@ -73,14 +73,14 @@ class ClusterAnswer(Answer):
     commit_index: int
     digest: str
     feature_level: FeatureLevelAnswer
-    access: Annotated[str, choice("on", "off"), Meta(description="on: keys are asked for.")]
+    access: Annotated[str, choice("on", "off"), Meta(description="on: API keys are required.")]
     members: list[MemberView]
     warnings: list[str]
     consensus: dict[str, Any]
 
 
 class TransferRequest(Request):
-    """`to`: the id of the member that shall lead; left out, the most advanced one."""
+    """Transfers leadership to the member `to`, by default the most up-to-date one."""
 
     to: str | None = None
 
@@ -90,8 +90,8 @@ class TransferAnswer(Answer):
 
 
 class UpgradeRequest(Request):
-    """`to`: the feature level; left out, the highest that any node's release knows. `dry_run`:
-    only say whether it could be done."""
+    """Raises the feature level to `to`, by default the highest that any node supports. `dry_run`
+    only checks whether that is possible."""
 
     to: Annotated[int, Meta(ge=1, le=10_000)] | None = None
     dry_run: bool = False

@@ -1,4 +1,4 @@
-"""Dead letters: jobs that failed for good and wait for a person."""
+"""Request and response types for dead letters: jobs that failed and have no retries left."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ErrorText = Annotated[
     str, Meta(max_length=1_000, description="Part of the error's type or message, in any case.")
 ]
 GroupId = Annotated[
-    str, Meta(max_length=64, description="Of a group of failures, see /v1/dlq/groups.")
+    str, Meta(max_length=64, description="The id of a failure group from /v1/dlq/groups.")
 ]
 
 
@@ -24,13 +24,14 @@ FILTERS = ("queue", "name", "tag", "error", "group", "before", "metadata", "desc
 
 
 def _fits_all(request: Any) -> Broken | None:
-    if request not in (DeadFilterRequest(), DeadFilterRequest(error="")):  # part of every error
+    # An empty string matches every error.
+    if request not in (DeadFilterRequest(), DeadFilterRequest(error="")):
         return None
     return "", f"name at least one of {', '.join(FILTERS)}, or give all: true"
 
 
 class DeadFilterRequest(Request):
-    """Dead letters that fit all of these."""
+    """Selects the dead letters that match all given fields."""
 
     RULES = Rules(Rule(_fits_all, any_given(*FILTERS).schema))
 
@@ -41,7 +42,7 @@ class DeadFilterRequest(Request):
     group: GroupId | None = None
     before: Annotated[
         Instant | None,
-        Meta(description="Failed before: jobs that fail again meanwhile are left alone."),
+        Meta(description="Only jobs that failed before this time, which excludes new failures."),
     ] = None
     metadata: WantedMetadata | None = None
     description: WantedWords | None = None
@@ -54,13 +55,13 @@ CHOSEN = (
 )
 FurtherOn = Annotated[
     Cursor | None,
-    Meta(description="The `next_cursor` of the answer before: those that it refused are left out."),
+    Meta(description="The previous response's `next_cursor`. Skips the jobs that it refused."),
 ]
 
 
 class ReplayRequest(JobChangesRequest):
-    """Dead letters to bring back: `ids`, `filter` or `all`, optionally changed. `payload` replaces
-    that of each job; `payload_merge` changes fields of it, and null takes one out (RFC 7396)."""
+    """Replays the dead letters selected by `ids`, `filter` or `all`, optionally changed. `payload`
+    replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it."""
 
     RULES = Rules(
         *CHOSEN,
@@ -77,7 +78,7 @@ class ReplayRequest(JobChangesRequest):
 
 
 class PurgeRequest(Request):
-    """Dead letters to forget: `ids`, `filter` or `all`."""
+    """Deletes the dead letters selected by `ids`, `filter` or `all`."""
 
     RULES = Rules(*CHOSEN)
 
@@ -89,8 +90,8 @@ class PurgeRequest(Request):
 
 
 class DeadAnswer(Answer):
-    """`count` jobs were dealt with; `more`: some were left for the next request, which goes on from
-    `next_cursor`. `undo`: for an hour `POST /v1/undo/{undo}` takes it back."""
+    """The result of a replay or purge of `count` jobs. If `more` is true, send the request again
+    with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour."""
 
     count: int = 0
     more: bool = False
@@ -100,9 +101,8 @@ class DeadAnswer(Answer):
 
 
 class FailureGroup(Answer):
-    """Failures of one task with the same type of error and the same message. In `message` a #
-    stands for numbers and ids; `example` is that of the newest job as it came. What is alike in two
-    tenants is two groups; `tenant` null: of none."""
+    """Failures of one task and tenant with the same error type and message. In `message`, #
+    replaces numbers and ids. `example` is the newest job's original message."""
 
     group: str
     name: str = ""
@@ -118,8 +118,8 @@ class FailureGroup(Answer):
 
 
 class FailureGroups(Answer):
-    """The largest groups first. `count`: dead letters in all of them, also in those left out;
-    `groups`: how many groups there are."""
+    """Failure groups, largest first. `count` and `groups` are the total numbers of dead letters and
+    of groups, including those not listed."""
 
     items: list[FailureGroup] = []
     count: int = 0

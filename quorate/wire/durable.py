@@ -1,4 +1,5 @@
-"""Durable functions: what their workers save, and how it is shown."""
+"""Request and response types for durable functions: the records that workers save, and their
+views."""
 
 from __future__ import annotations
 
@@ -12,10 +13,10 @@ from .parsing.job_fields import YEAR_SECONDS, Label, LaterRequest
 from .parsing.limits import COUNT_MAX
 from .questions import Asked
 
-STEPS_MAX = 10_000  # of a job
+STEPS_MAX = 10_000  # Per job.
 NAME_BYTES_MAX = 1_000  # as JSON
-STEP_BYTES_MAX = 4 << 20  # of one result
-JOB_BYTES_MAX = 64 << 20  # of all results of a job
+STEP_BYTES_MAX = 4 << 20  # For one step's result.
+JOB_BYTES_MAX = 64 << 20  # For all step results of a job.
 MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
 CLEAN_UP_NAME = b'"(has clean-up)"'
@@ -45,37 +46,39 @@ RoomPause = Annotated[
 
 
 def _null() -> Raw:
-    """As a default that the document of the API need not show, which it could not."""
+    """Returns JSON null. It is a factory because the OpenAPI document cannot show a Raw default."""
     return Raw(b"null")
 
 
 class Move(Request):
-    """What an attempt has to tell, `number` by `number` from 1 on: what is repeated is booked once.
+    """One operation of a durable function's attempt. Moves are numbered from 1, and a repeated
+    `number` is applied once. `kind` is one of:
 
-    `completed`, `failed` and `tried` are ends of a step, `value` what it returned or raised, and
-    `seconds` how long it took; `pause`: so long until the next try, by itself. `sleep` and `wait`
-    begin, for so many `seconds`. A sleep that had company tells when it has `slept`. A `wait` ends
-    with one of `events`, with an answer to `question`, or when it is `missed`, which names it by
-    `wait`, or is forgotten by `close`. `call` waits for the end of a new job, which `value`
-    describes as a CallRequest; to `close` that cancels it. `leave`: nothing is left to do for so
-    many seconds, unless others have ended more waits than `known`. `again`: the job begins anew,
-    with `value` as its payload. `clean_up`: the function has steps to run when its job is
-    cancelled. A cancellation then only adds a record of the kind `cancellation` and wakes the
-    function, and the job ends when an attempt fails with the error type `cancelled`.
-
-    `receive` is a `wait` for a message whose topic is among `events`. `reply` and `reject` answer
-    the message whose id is `wait`, with `value`, and `give_back` makes it unread again if this
-    attempt ends the job or begins again; with the id 0 it withdraws earlier `give_back` moves.
-    With `known`, `give_back` is about the event in the record of that number: if this attempt
-    begins again, the record is kept under the name `["(unclaimed event)", N]`.
-    `publish` sets the state that `events` names to `value`. After `close_mailbox` messages are
-    refused."""
+    * `completed`, `failed`, `tried`: a step ended after `seconds`, with the result or error in
+      `value`. `pause` is the step's own delay before its next try.
+    * `sleep`: a sleep of `seconds` begins. `slept` records its end if other work ran concurrently.
+    * `wait`: a wait of up to `seconds` begins, for one of `events` or an answer to `question`.
+    * `missed`: the wait identified by the field `wait` timed out. `close` abandons such a wait.
+    * `call`: submits the job in `value` (a CallRequest) and waits for it. `close` cancels that job.
+    * `leave`: the function is idle for `seconds`, unless more than `known` waits have ended.
+    * `again`: the job restarts with `value` as its payload.
+    * `clean_up`: the function has steps to run on cancellation. A cancellation then only adds a
+      `cancellation` record and wakes the function. The job ends when an attempt fails with the
+      error type `cancelled`.
+    * `receive`: waits for a message whose topic is in `events`.
+    * `reply`, `reject`: answers the message whose id is `wait`, with `value`.
+    * `give_back`: makes that message unread again if this attempt ends or restarts the job. The id
+      0 withdraws earlier `give_back` moves. With `known`, it applies to the event in that record,
+      which a restart then keeps under the name `["(unclaimed event)", N]`.
+    * `publish`: sets the state named in `events` to `value`.
+    * `close_mailbox`: further messages are refused.
+    """
 
     job_id: JobId
     attempt: AttemptNumber
     number: Number
     kind: Kind
-    name: Annotated[Raw, Meta(description="Any JSON value by which the code finds it.")] = field(
+    name: Annotated[Raw, Meta(description="Any JSON value that identifies the step.")] = field(
         default_factory=_null
     )
     value: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
@@ -89,9 +92,10 @@ class Move(Request):
 
 
 class CallRequest(Request):
-    """A job as POST /v1/jobs takes it. `undo` takes back what it has done if its caller fails for
-    good; its payload is an object, to which the field `job` is added, as with `on_success`.
-    `inherit`: what the job takes over from its caller; by default the metadata."""
+    """A child job that a durable function calls. `job` is as for POST /v1/jobs. `undo` is the
+    compensation job that runs if the caller fails permanently; its payload is an object that gets
+    the field `job`, as with `on_success`. `inherit` lists what the child inherits, by default the
+    metadata."""
 
     job: JobRequest
     undo: LaterRequest | None = None
@@ -102,28 +106,28 @@ Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
 
 
 def name_text(name: Any) -> str:
-    """The name of a step for people: mail / ann@example.org."""
+    """Formats a step name for display, such as `mail / ann@example.org`."""
     return " / ".join(map(str, name)) if isinstance(name, (list, tuple)) else str(name)
 
 
 class MovesRequest(Request):
-    """Without moves it asks whether the cluster takes any."""
+    """A batch of moves. An empty batch checks whether the cluster supports durable functions."""
 
     moves: Annotated[list[Move], Meta(max_length=MOVES_MAX)]
     worker_id: str | None = None
 
 
 def size_fault(size: int) -> str:
-    """Why a result of so many bytes is not saved; empty if it is."""
+    """Returns why a step result of `size` bytes is too large, or an empty string if it fits."""
     if size <= STEP_BYTES_MAX:
         return ""
-    told = f"the result has {size} bytes, a step may return {STEP_BYTES_MAX}"
-    return f"{told}: store it elsewhere, and return where it is"
+    message = f"the result has {size} bytes, a step may return {STEP_BYTES_MAX}"
+    return f"{message}: store it elsewhere, and return where it is"
 
 
 class MoveAnswer(Answer, omit_defaults=True):
-    """`code`: why it was refused. `seconds`: until a step that was `tried` is tried again. `number`
-    of what has ended, as `GET /v1/jobs/{id}/steps` shows it."""
+    """The outcome of one move. `code` is set if it was refused. `seconds` is the delay before a
+    `tried` step is retried. `number` is the record's number in `GET /v1/jobs/{id}/steps`."""
 
     code: str = ""
     detail: str = ""
@@ -137,9 +141,9 @@ class MovesAnswer(Answer):
 
 
 class StepView(Answer):
-    """`number` counts the ends of a job from 1 on, `began` how many there were when it began; what
-    is still `waiting` has the number that its worker gave it. `cancelled`: a sleep that lasted
-    longer than its job."""
+    """A step, sleep or wait of a durable function. `number` is its position in order of completion,
+    from 1, and `began` is how many had completed when it started. While it is `waiting`, `number`
+    is the one that its worker assigned. `cancelled` marks a sleep that outlasted its job."""
 
     COMPONENT: ClassVar[str] = "FunctionStepAnswer"
 
@@ -156,26 +160,27 @@ class StepView(Answer):
     result: Annotated[Raw, Meta(description="Any JSON value.")] = field(default_factory=_null)
     event: str | None = None
     attempt: int = 0
-    seconds: Annotated[float, Meta(description="How long it took, or is to take.")] = 0.0
+    seconds: Annotated[float, Meta(description="The actual or planned duration.")] = 0.0
     ended_at: Time | None = None
     due_at: Time | None = None
-    due_seconds: Annotated[float | None, Meta(description="Until it ends by itself.")] = None
+    due_seconds: Annotated[float | None, Meta(description="The time until it expires.")] = None
     job_id: Annotated[str | None, Meta(description="The job that is waited for.")] = None
     by: Annotated[str | None, Meta(description="Who has answered.")] = None
     message_id: Annotated[str | None, Meta(description="The message that was received.")] = None
 
 
 class SavedStep(StepView):
-    """The same with its result read."""
+    """A `StepView` whose result is decoded."""
 
     result: JsonValue = None
 
 
 class StepsAnswer(Answer):
-    """`restarts`: how often people had it repeat what was done. `holds`: it has locks, limits or
-    resources, which nobody else gets while it is at its worker. `logged`: the numbers of ended
-    attempts whose log is kept. `is_stopping`: its worker still ends the cancelled job.
-    `has_stopping_calls`: a call that the function has cancelled still runs, and has an undo."""
+    """A page of a durable function's steps. `restarts` counts manual retries that repeated
+    steps. `holds` is true if the job holds locks, limits or resources while it is on a worker.
+    `logged` lists the finished attempts that have a stored log. `is_stopping` is true while the
+    worker stops the cancelled job. `has_stopping_calls` is true while a cancelled call with an
+    undo still runs."""
 
     items: list[StepView]
     next_cursor: str | None = None

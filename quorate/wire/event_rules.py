@@ -1,4 +1,4 @@
-"""Requests and answers about rules: which events start which jobs."""
+"""Request and response types for rules that start jobs when events arrive."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from .workflows import Condition, WhenRequest
 
 
 class RuleRequest(Request):
-    """Each event of that name starts a job."""
+    """A rule that starts `job` for each matching event."""
 
     RULES = Rules(within("job"))
 
     event: EventName
     job: StartedRequest
     when: Annotated[
-        list[WhenRequest], Meta(max_length=20, description="What the event must say for that.")
+        list[WhenRequest], Meta(max_length=20, description="Conditions that the event must meet.")
     ] = []
     past: Annotated[
         bool,
-        Meta(description="So do now the last 1,000 that are still kept, one of each name."),
+        Meta(description="Also start jobs now for the last 1,000 stored events, one per name."),
     ] = False
 
 

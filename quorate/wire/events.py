@@ -1,4 +1,4 @@
-"""Events that steps of workflows wait for."""
+"""Request and response types for the events that workflow steps and durable functions wait for."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class EventRequest(Request):
 
 
 class SentEvent(Answer):
-    """`delivered`: so many steps had waited for it. `job_ids`: what it has started."""
+    """A sent event. `delivered` counts the steps that were waiting for it, and `job_ids` lists the
+    jobs that it started."""
 
     COMPONENT: ClassVar[str] = "EventAnswer"
 

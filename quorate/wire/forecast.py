@@ -1,4 +1,4 @@
-"""The forecast: what becomes of what waits, and whether what runs regularly ends in time."""
+"""Response types for the forecast of queue lengths and of scheduled runs."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ WORKERS_MAX = 1_000_000
 
 
 class QueueForecast(Answer):
-    """`empty_at`: when no job waits any more, or if none does now, when what comes is done.
-    `growth_per_hour`: of a queue that is not empty at the end. `held_by`: what keeps its jobs from
-    free workers. `more_slots` would empty it. `unsure` says what nobody can know, and why, or that
-    a time rests on few runs."""
+    """The forecast for one queue. `empty_at` is when its backlog, or else its expected work, is
+    done. `growth_per_hour` is set if the queue does not drain, and `more_slots` would drain it.
+    `held_by` names what keeps its jobs from free workers. `unsure` lists the uncertainties."""
 
     queue: str
     waiting_jobs: int = 0
@@ -29,9 +28,10 @@ class QueueForecast(Answer):
 
 
 class RunForecast(Answer):
-    """The next run of a schedule, or the first that is late; or of so many `workflows` of one name
-    the last to end. `ends_at` is likely, and in nine of ten cases it has ended by `ends_by`.
-    `due_at`: its deadline, or when the next run begins. `more_slots` would let it end in time."""
+    """The forecast for a schedule's next or first late run, or for the last of `workflows`
+    workflows with one name. `ends_at` is the likely end, and `ends_by` the 90th percentile.
+    `due_at` is the deadline or the next run's start. `more_slots` would let the run finish in
+    time."""
 
     kind: Annotated[str, choice("schedule", "workflow")]
     name: str = ""
@@ -52,8 +52,8 @@ class ForecastPool(Answer):
 
 
 class ForecastAnswer(Answer):
-    """`waiting`: how many jobs wait, also those that are not due, at even steps from `at` to
-    `until`. `assumed` says what all of this rests on."""
+    """The cluster's forecast. `waiting` is the number of pending jobs, due or not, at equal
+    intervals from `at` to `until`. `assumed` lists the assumptions."""
 
     at: Time | None = None
     until: Time | None = None

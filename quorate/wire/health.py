@@ -1,4 +1,4 @@
-"""What a node says of itself: to load balancers, and to people who look for what is wrong."""
+"""Response types for a node's health checks and diagnostics."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ class DebugFile(Answer):
 
 
 class DebugAnswer(Answer):
-    """For people. Only `node_id`, `at`, `readiness` and `warnings` stay as they are from release to
-    release. `readiness`: every check with the reason why it fails, empty if it does not."""
+    """A node's diagnostics, for people. Only `node_id`, `at`, `readiness` and `warnings` are
+    stable across releases. `readiness` maps each check to the reason why it fails, or to an
+    empty string."""
 
     node_id: str
     at: Time | None

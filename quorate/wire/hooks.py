@@ -1,4 +1,4 @@
-"""Requests and answers about hooks: deliveries of others that start jobs."""
+"""Request and response types for incoming webhooks, which start jobs."""
 
 from __future__ import annotations
 
@@ -11,25 +11,27 @@ from .rules import Rules, within
 from .started import EventName, StartedRequest
 
 SENDERS = {
-    "standard": "as standardwebhooks.com has it: Svix, OpenAI, Clerk, Resend, Quorate",
+    "standard": "the standardwebhooks.com scheme, used by Svix, OpenAI, Clerk, Resend and Quorate",
     "stripe": "Stripe",
     "github": "GitHub, Gitea and Forgejo",
     "slack": "Slack",
     "shopify": "Shopify",
-    "token": "who sends the secret itself, as GitLab: in X-Gitlab-Token or Authorization: Bearer",
+    "token": (
+        "senders such as GitLab that put the secret in X-Gitlab-Token or Authorization: Bearer"
+    ),
 }
 Sender = Literal["standard", "stripe", "github", "slack", "shopify", "token"]
 DeduplicateBy = Literal["id", "body"]
 
 Secret = Annotated[
     str,
-    Meta(min_length=8, max_length=2_000, description="As the sender shows it, or secret://name."),
+    Meta(min_length=8, max_length=2_000, description="The sender's secret, or secret://name."),
 ]
 
 
 class HookRequest(Request):
-    """All that holds from now on. For its jobs `event` is the kind of the delivery, as the sender
-    calls it."""
+    """The complete definition of an incoming webhook. In each job's payload, `event` is the
+    sender's name for the type of delivery."""
 
     RULES = Rules(within("job"))
 
@@ -38,12 +40,15 @@ class HookRequest(Request):
     ]
     secret: Secret
     job: StartedRequest
-    old_secret: (
-        Annotated[Secret, Meta(description="Taken as well, while the sender changes over.")] | None
-    ) = None
+    old_secret: Annotated[Secret, Meta(description="Also accepted, during a rotation.")] | None = (
+        None
+    )
     events: Annotated[
         list[EventName],
-        Meta(max_length=50, description="Only these start a job: push, or invoice.* (all)."),
+        Meta(
+            max_length=50,
+            description="The events that start a job, e.g. push or invoice.*. Default: all.",
+        ),
     ] = []
     deduplicate_by: Annotated[
         DeduplicateBy,
@@ -59,12 +64,13 @@ class HookRequest(Request):
 
 
 class HookView(Answer):
-    """`path` is where the sender delivers, at any node.
+    """An incoming webhook. `path` is the URL path that the sender calls on any node.
 
     The counters cover the deliveries that started no job, and are kept in the leader's memory.
     `refused` counts error responses, and `refusal` is the last reason. `ignored` counts deliveries
     that got 200 without a job of their own, and `ignored_reason` is the last reason. `repeated`
-    counts repetitions of earlier deliveries."""
+    counts repetitions of earlier deliveries.
+    """
 
     name: str
     sender: Annotated[str, choice(*SENDERS)] = ""
@@ -84,8 +90,9 @@ class HookView(Answer):
 
 
 class HookDelivery(Answer):
-    """What became of a delivery. `job_id` null: it starts none. `is_new`: no earlier one did.
-    `challenge`: what the sender wants to hear first. `reason`: why no new job was started."""
+    """The outcome of a webhook delivery. `job_id` is null if it has no job. `is_new` is false if an
+    earlier delivery started the job, and `reason` says why no new job was started. `challenge`
+    answers the sender's verification request."""
 
     job_id: str | None = None
     is_new: bool = False

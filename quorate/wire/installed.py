@@ -1,4 +1,4 @@
-"""Which release of a package is installed."""
+"""Looks up the version of an installed package cheaply."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ ENDING = ".dist-info"
 
 
 def release_of(package: str, otherwise: str = "") -> str:
-    """As `importlib.metadata.version`, which takes 1 MiB and is asked only where the folder beside
-    the package does not tell. `otherwise`: for a package that is not installed; without it that is
-    an error."""
+    """Returns a package's version from the name of its dist-info folder. Falls back to
+    `importlib.metadata`, which costs 1 MiB. For a missing package, returns `otherwise` or
+    raises."""
     for folder in sys.path:
         for found in Path(folder).glob(f"{package}-*{ENDING}"):
             return found.name.removesuffix(ENDING).rpartition("-")[2]

@@ -1,4 +1,4 @@
-"""Jobs, one at a time: what is said of them, and how they are shown."""
+"""Request and response types for single jobs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from .rules import Broken, Rule, Rules, needs, not_both, silent
 Status = Literal["pending", "running", "completed", "failed", "cancelled", "skipped"]
 JobStatus = Annotated[str, choice(*get_args(Status))]
 FINISHED = frozenset({"completed", "failed", "cancelled", "skipped"})
-CreatedBy = Annotated[str | None, Meta(description="Whose key; null: none was asked for.")]
+CreatedBy = Annotated[str | None, Meta(description="The owner of the API key used, or null.")]
 
 Delay = Annotated[
     Annotated[float, Meta(ge=0, le=10 * YEAR_SECONDS)],
@@ -54,7 +54,7 @@ UniqueKey = Annotated[
     Meta(description="At most one live job has this key; see on_conflict."),
 ]
 AttemptNumber = Annotated[
-    int, Meta(ge=1, le=COUNT_MAX, description="Of the assignment; an older one is refused.")
+    int, Meta(ge=1, le=COUNT_MAX, description="The attempt's number. An outdated one is refused.")
 ]
 JobId = Annotated[str, Meta(min_length=1, max_length=20)] | int
 
@@ -62,23 +62,29 @@ JobId = Annotated[str, Meta(min_length=1, max_length=20)] | int
 OnConflict = Annotated[
     Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"],
     Meta(
-        description="When unique_key is taken. return: answer the job that has it. reject: "
-        "409. replace: cancel that job and make this one; if it runs already it goes on and "
-        "is the answer, and this payload is not stored. after: one runs and one waits for its "
-        "end, which takes the payload of each further request. in_order: each begins when the "
-        "one before it has ended. in_strict_order: only if that has completed; a dead letter "
-        "holds up the others until it is retried or purged."
+        description=(
+            "What to do if another job holds unique_key. return: respond with that job. "
+            "reject: respond with 409. replace: cancel that job and create this one; if that "
+            "job is already running, it continues and is returned, and this payload is "
+            "dropped. after: one job runs and one waits for it, taking the payload of the "
+            "latest request. in_order: each job starts when the previous one has ended. "
+            "in_strict_order: each job starts when the previous one has completed, so a dead "
+            "letter blocks the rest until it is retried or purged."
+        )
     ),
 ]
 DelayMax = Annotated[
-    Delay, Meta(description="With on_conflict after: further requests put it off for no longer.")
+    Delay, Meta(description="With on_conflict after: the longest that resubmissions defer it.")
 ]
 
 
 def _waits_twice(request: Any) -> Broken | None:
     if request.on_conflict in ("reject", "return", "replace") or not request.depends_on:
         return None
-    told = f"with on_conflict {request.on_conflict} it waits for the job before it, and no other"
+    told = (
+        f"with on_conflict {request.on_conflict} a job waits for the job before it, so it "
+        "cannot have depends_on"
+    )
     return "/depends_on", told
 
 
@@ -93,10 +99,17 @@ class JobRequest(Request, gc=False):
         needs("unique_ttl_seconds", "unique_key", "this needs a unique_key"),
         needs("delay_max_seconds", "unique_key", "this needs a unique_key"),
         Rule(_waits_twice, silent, "depends_on"),
-        needs("timezone", "schedule", "only a schedule has one: times carry their offset"),
+        needs(
+            "timezone",
+            "schedule",
+            "only a schedule has a timezone: put the UTC offset into the timestamp instead",
+        ),
         *(
             not_both(
-                "schedule", name, f"a schedule has no {name}: leave out one of both", f"/{name}"
+                "schedule",
+                name,
+                f"a schedule has no {name}: leave out `schedule` or `{name}`",
+                f"/{name}",
             )
             for name in (
                 "delay_seconds",
@@ -120,7 +133,7 @@ class JobRequest(Request, gc=False):
         str | None, Meta(description="Cron expression: creates a schedule instead of a job.")
     ] = None
     timezone: Annotated[
-        str | None, Meta(description="Of `schedule`: an IANA name; left out, UTC.")
+        str | None, Meta(description="The IANA time zone of `schedule`. Default: UTC.")
     ] = None
     command: CommandLine | None = None
     max_retries: JobRetries = UNSET
@@ -161,7 +174,7 @@ class JobRequest(Request, gc=False):
     on_success: CallbackRequest | None = None
     on_failure: Annotated[
         CallbackRequest | None,
-        Meta(description="When the job ends in any other way than completed."),
+        Meta(description="A job to submit if this job ends without completing."),
     ] = None
     resources: Resources | None = None
     requires: WorkerLabels | None = None
@@ -174,7 +187,8 @@ class JobRequest(Request, gc=False):
 
 
 class JobChangesRequest(Request):
-    """What a retry or clone changes; what is left out stays, but that any release may run it."""
+    """The changes for a retry or clone. Omitted fields stay the same, except that omitting
+    `release` allows any release."""
 
     payload: Payload = UNSET
     queue: QueueName | None = None
@@ -186,7 +200,8 @@ class JobChangesRequest(Request):
 
 
 class RepeatRequest(JobChangesRequest):
-    """`from_step`: what a function had behind it when this step began is kept."""
+    """A retry or clone. With `from_step`, a durable function keeps the results of the steps that
+    had finished when that step began."""
 
     from_step: Annotated[
         str | int | list[Any] | None, Meta(description="The name of a step, or its text.")
@@ -203,15 +218,15 @@ FailedSteps = Annotated[
 
 
 class JobRetryRequest(RepeatRequest):
-    """`failed_steps` has no effect together with `from_step` or a new payload."""
+    """Retries a dead letter. `failed_steps` has no effect with `from_step` or a new payload."""
 
     failed_steps: FailedSteps = "refuse"
 
 
 class JobPatchRequest(JobChangesRequest):
-    """What a change of a pending job says; what is left out stays. `keys` replace all that it has,
-    and each keeps its cost if none is said; null takes them away, {} what it wants of a
-    worker. `metadata` replaces all that it has, too."""
+    """Changes a pending job. Omitted fields stay the same. `keys` and `metadata` replace the old
+    values entirely, and null removes them. A key keeps its cost unless `costs` sets one. An empty
+    object removes a worker requirement."""
 
     RULES = Rules(not_both("run_at", "delay_seconds"))
 
@@ -247,7 +262,7 @@ class PlacementAnswer(ReadAsDict):
 
 
 class UseAnswer(ReadAsDict):
-    """`memory_bytes`: the most that the attempt held at a time, if it had a process of its own."""
+    """One attempt's resource usage. `memory_bytes` is its peak, if it had its own process."""
 
     attempt: int
     cpu_seconds: float
@@ -255,9 +270,9 @@ class UseAnswer(ReadAsDict):
 
 
 class CostAnswer(ReadAsDict):
-    """In whole millionths: what the job has paid for its attempts, by the price of their workers,
-    and how much of it for those that failed or were lost. `used` has the attempts of which more is
-    known: those that ran in a thread or a process, and said it before their end."""
+    """A job's cost in millionths of a currency unit, from its workers' prices. `waste_micros` is
+    the part for failed or lost attempts. `used` lists the attempts that ran in a thread or a
+    process and reported their usage."""
 
     micros: int
     waste_micros: int
@@ -265,7 +280,7 @@ class CostAnswer(ReadAsDict):
 
 
 class Progress(Answer):
-    """`estimated_end`: if the job goes on as since its first report."""
+    """A job's reported progress. `estimated_end` extrapolates the rate since its first report."""
 
     COMPONENT: ClassVar[str] = "ProgressAnswer"
 
@@ -275,13 +290,16 @@ class Progress(Answer):
 
 
 class JobView(Answer):
-    """A job, live or finished. `attempt` grows with every assignment, `failures` counts those that
-    failed; a job handed back unfinished consumes no retry. Of a job that is
-    ready, the reason says what keeps it from workers: its queue or its name is paused or has
-    reached a limit, or no registered worker offers both (`no_worker`).
-    `breaker_open`: what it calls is down. `dependencies`: it waits for other
-    jobs; `locks`: somebody else has a lock that it needs; `waiting`: its function waits without a
-    worker, see its steps."""
+    """A job, live or finished.
+
+    `attempt` grows with every assignment, and `failures` counts the failed attempts. Handing a job
+    back unfinished uses no retry.
+
+    `reason` says why a pending job has not started, such as a pause or a limit. `no_worker` means
+    that no worker offers both its queue and its task, `breaker_open` that a circuit breaker is
+    open, `dependencies` and `locks` that it waits for other jobs or for a lock, and `waiting` that
+    its durable function is suspended.
+    """
 
     job_id: str
     id: str = ""
@@ -336,7 +354,7 @@ class JobView(Answer):
 
 
 class EndedJob(Answer):
-    """What a job that follows another is told of that one: the field `job` of its payload."""
+    """The outcome of a job, which its follow-up job receives in the payload field `job`."""
 
     id: str
     name: str = ""
@@ -371,7 +389,7 @@ class Timeline(Answer):
 
 
 class LogEntry(Answer):
-    """The kept log of one attempt."""
+    """The stored log of one attempt."""
 
     COMPONENT: ClassVar[str] = "LogItem"
 
@@ -384,8 +402,8 @@ class Logs(Answer):
 
 
 class Obstacle(Answer):
-    """`class`: it passes by itself (at `until`, if that is known), it is yours to change, or an
-    operator's."""
+    """Something that keeps a job from starting. `class` says how it is resolved: it `passes` by
+    itself (at `until`, if known), the change is `yours` to make, or it needs an `operator`."""
 
     gate: str
     detail: str = ""
@@ -396,15 +414,15 @@ class Obstacle(Answer):
 
 
 class StartEstimate(Answer):
-    """If it goes on as in the last minutes: half of all such jobs start by p50, 9 of 10 by p90."""
+    """The median and 90th percentile of a job's start time, based on the last minutes."""
 
     p50: Time | None = None
     p90: Time | None = None
 
 
 class Why(Answer):
-    """`position`: so many jobs of the same queue, name and keys come first. `explanation` says it
-    in a sentence, also of a job that runs or has ended."""
+    """Why a job has not started. `position` is the number of jobs ahead of it with the same queue,
+    task and keys. `explanation` is a summary, which running and finished jobs have too."""
 
     COMPONENT: ClassVar[str] = "WhyAnswer"
 

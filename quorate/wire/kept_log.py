@@ -1,7 +1,7 @@
-"""What a kept log consists of: entries of a cluster's log, each with the state's digest after it.
+"""The format of an archived Raft log: entries, each with the state's digest after applying it.
 
-Nodes write it beside backups, and tell it to whoever follows their log: what he hears can lie there
-as a file.
+Nodes write this format next to backups and stream it to log followers, so a received stream can be
+saved as a file unchanged.
 """
 
 from __future__ import annotations
@@ -11,32 +11,33 @@ import zlib
 from collections.abc import Iterator
 
 MAGIC = b"QRTKEPT1"
-HEAD = struct.Struct("<QIII")  # index, digest after it, length, crc of the three and the entry
-SYNCED = struct.Struct("<Q")  # the last entry that was durable when this was written behind it
+HEAD = struct.Struct("<QIII")  # Index, digest, length, and the CRC of index, digest and entry.
+SYNCED = struct.Struct("<Q")  # The index of the last entry that was durable at this point.
 ENTRY_BYTES_MAX = 1 << 30
 
 
 def record(index: int, digest: int, entry: bytes) -> bytes:
-    """A digest of 0 is one that nobody knows any more."""
+    """Encodes one log entry. A digest of 0 means that the digest is unknown."""
     crc = zlib.crc32(entry, zlib.crc32(struct.pack("<QI", index, digest)))
     return HEAD.pack(index, digest, len(entry), crc) + entry
 
 
 def synced(index: int) -> bytes:
-    """Says that entries up to `index` were durable: what cannot be read before it is damage, and
-    not what a loss of power has torn. A record of no index, which earlier releases pass over."""
+    """Encodes a marker that entries up to `index` are durable. Unreadable data before the marker is
+    corruption, not a torn write. Earlier releases skip the marker, whose own index is 0."""
     return record(0, 0, SYNCED.pack(index))
 
 
 class Reached:
-    """How far the pieces of a log lead that were heard so far."""
+    """Tracks the last index in a log stream that arrives in arbitrary chunks."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
         self._has_begun = False
 
     def hear(self, piece: bytes) -> Iterator[int]:
-        """The last index that is told, after each record. Raises ValueError for other bytes."""
+        """Consumes a chunk and yields the index of each complete record. Raises ValueError if the
+        stream is not a log."""
         rest, start = self._rest, 0
         rest += piece
         if not self._has_begun and len(rest) >= len(MAGIC):

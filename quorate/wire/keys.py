@@ -1,4 +1,4 @@
-"""Keys: who may do what, and whether the cluster asks."""
+"""Request and response types for access control and API keys."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ Seconds = Annotated[float, Meta(ge=0, le=LONG_SECONDS)]
 
 
 class InitRequest(Request):
-    """`grace_seconds`: for how long requests without a key may still submit and run jobs. By
-    default an hour if workers are registered, else not at all."""
+    """Enables access control. For `grace_seconds`, requests without a key may still submit and run
+    jobs. The default is an hour if workers are registered, and 0 otherwise."""
 
     name: Label = "first admin"
     grace_seconds: Seconds | None = None
 
 
 class KeyRequest(Request):
-    """`queues`: the only ones that the key is for. `payloads`: whether it sees payloads, outputs
-    and logs; by default as its role does. `tenant`: where names are its own; an admin of a tenant
-    makes keys for that one."""
+    """Creates an API key. `queues` restricts it to those queues. `payloads` says whether it may
+    read payloads, outputs and logs; the role sets the default. `tenant` confines it to a tenant's
+    namespace. A tenant's admin creates keys for that tenant."""
 
     role: Role
     name: Label
@@ -47,22 +47,22 @@ class KeyRequest(Request):
 
 
 class RotateRequest(Request):
-    """`overlap_seconds`: for how long the secret from before stays good; 0: all former ones end
-    now."""
+    """Gives a key a new secret. The old secret stays valid for `overlap_seconds`. 0 invalidates all
+    earlier secrets at once."""
 
     overlap_seconds: Seconds = OVERLAP_SECONDS
 
 
 class LoginRequest(Request):
-    """`token`: a JWT of an issuer that this cluster knows, as CI systems give one to each run."""
+    """Exchanges `token`, a JWT from a configured issuer such as a CI system, for an API key."""
 
     token: Annotated[str, Meta(min_length=1, max_length=20_000)]
 
 
 class AccessView(Answer):
-    """`enabled` false: everybody may do everything. Until `grace_until` who has no key may do what
-    a worker may. `sign_on`: where people can get a key. The rest is about the key of this
-    request."""
+    """The state of access control. If `enabled` is false, anybody may do anything. Until
+    `grace_until`, requests without a key have a worker's rights. `sign_on` lists the single sign-on
+    providers. The other fields describe this request's key."""
 
     enabled: bool
     grace_until: Time | None = None
@@ -77,8 +77,8 @@ class AccessView(Answer):
 
 
 class KeyView(Answer):
-    """A key, without its secret. `queues` empty: all. `old_secret_until`: when the secret from
-    before the last rotation ends."""
+    """An API key, without its secret. An empty `queues` means all queues. `old_secret_until` is
+    when the secret from before the last rotation expires."""
 
     id: str
     name: str
@@ -94,7 +94,7 @@ class KeyView(Answer):
 
 
 class FurtherKey(KeyView, kw_only=True):
-    """`key` is shown this once; the cluster keeps nothing but its hash."""
+    """A new API key. The secret in `key` is shown only once, because the cluster stores a hash."""
 
     COMPONENT: ClassVar[str] = "NewKeyAnswer"
 
@@ -102,7 +102,8 @@ class FurtherKey(KeyView, kw_only=True):
 
 
 class NewKey(FurtherKey, kw_only=True):
-    """`workers`: those that are connected and have no key yet."""
+    """A new API key. After enabling access control, `workers` lists connected workers without
+    one."""
 
     COMPONENT: ClassVar[str] = "OpenedAnswer"
 

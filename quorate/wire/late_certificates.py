@@ -1,8 +1,7 @@
-"""Loads aiohttp without the certificates of the system.
+"""Imports aiohttp without loading the system's CA certificates until the first HTTPS connection.
 
-It reads them twice while it is imported: 60 ms and 2.5 MiB of each process, though few ever ask an
-address with https. With this they are read for the first such connection. Has to be imported before
-aiohttp; where a program has loaded that by itself, nothing changes.
+aiohttp loads them twice on import, which costs every process 60 ms and 2.5 MiB. Import this module
+before aiohttp. It has no effect if aiohttp is already imported.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ _incomplete: list[_Late] = []
 
 
 class _Late(ssl.SSLContext):
-    """Becomes a plain context with all certificates as soon as a connection needs it."""
+    """An SSL context that loads the certificates on first use, and then becomes a plain context."""
 
     def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
         return self.complete().wrap_bio(*args, **options)
@@ -33,7 +32,7 @@ class _Late(ssl.SSLContext):
 
 
 async def read_certificates() -> None:
-    """Before a connection that may need them, so that they do not hold up the loop."""
+    """Loads the deferred certificates in a thread, so that connecting does not block the loop."""
     for context in _incomplete.copy():
         await asyncio.to_thread(context.complete)
 
@@ -42,7 +41,7 @@ def _load_aiohttp() -> None:
     read, here = ssl.SSLContext.set_default_verify_paths, threading.get_ident()
 
     def read_later(context: ssl.SSLContext) -> None:
-        if threading.get_ident() != here:  # somebody else's, who needs them right away
+        if threading.get_ident() != here:  # Another thread's context must load them now.
             read(context)
         elif context.verify_mode != ssl.CERT_NONE:
             context.__class__ = _Late
@@ -52,7 +51,7 @@ def _load_aiohttp() -> None:
     try:
         import aiohttp  # noqa: F401
     finally:
-        del ssl.SSLContext.set_default_verify_paths  # its base has it
+        del ssl.SSLContext.set_default_verify_paths  # This restores the inherited method.
 
 
 _load_aiohttp()

@@ -1,4 +1,4 @@
-"""Limits: how many jobs run at a time, and how fast they start."""
+"""Request and response types for concurrency limits, rate limits and circuit breakers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Concurrency = Annotated[
     int,
     Meta(
         ge=0, le=COUNT_MAX, extra_json_schema={"exclusiveMinimum": 0},
-        description="Jobs that run at a time, on all workers together; null: no limit.",
+        description="The most jobs that run at once across all workers; null: no limit.",
     ),
 ]  # fmt: skip
 RateText = Annotated[
@@ -27,8 +27,8 @@ Burst = Annotated[
     int,
     Meta(
         ge=1, le=COUNT_MAX,
-        description="Of `rate`: so many may start at once after a pause, beside those that the "
-        "rate lets start meanwhile. Left out, no period ever sees more than the rate says.",
+        description=("Extra jobs that may start at once after an idle period, on top of `rate`. "
+        "If omitted, the rate is never exceeded in any period."),
     ),
 ]  # fmt: skip
 
@@ -36,7 +36,7 @@ Weight = Annotated[
     int,
     Meta(
         ge=1, le=1_000,
-        description="Where a queue is shared by this key: how much the value gets; others get 1.",
+        description="The value's share of a queue that is shared by this key. Default: 1.",
     ),
 ]  # fmt: skip
 
@@ -44,17 +44,17 @@ BreakerCount = Annotated[
     int,
     Meta(
         ge=1, le=1_000,
-        description="After so many failures in a row that mean an outage, jobs are held back and "
-        "one at a time tries; null: never.",
+        description=("Opens the breaker after this many consecutive failures that indicate an "
+        "outage. Jobs then wait, except for one probe at a time; null: never."),
     ),
 ]  # fmt: skip
 ProbeSeconds = Annotated[
-    float, Meta(ge=1, le=86_400, description="Of `breaker`: the pause before the next job tries.")
+    float, Meta(ge=1, le=86_400, description="The time between probes of an open breaker.")
 ]
 
 
 class LimitChange(Request):
-    """What is left out stays as it is; null takes a limit away."""
+    """Changes limits. Omitted fields stay the same, and null removes a limit."""
 
     concurrency: Concurrency | UnsetType | None = UNSET
     rate: RateText | UnsetType | None = UNSET
@@ -62,7 +62,7 @@ class LimitChange(Request):
 
 
 class LimitRequest(Request):
-    """All that holds from now on; what is left out is not limited."""
+    """Replaces all limits of a key or value. An omitted field means no limit."""
 
     RULES = Rules(
         any_given(
@@ -82,19 +82,19 @@ class LimitRequest(Request):
 
 
 class KeyPauseRequest(Request):
-    note: Annotated[str, Meta(max_length=500, description="Why, for whoever waits.")] = ""
+    note: Annotated[str, Meta(max_length=500, description="The reason for the pause.")] = ""
 
 
 class BreakerRequest(Request):
-    """`open`: jobs are held back and one at a time tries; false: all start again."""
+    """Opens or closes a circuit breaker. While it is open, only one probe job runs at a time."""
 
     open: bool
-    note: Annotated[str, Meta(max_length=500, description="Why, for whoever waits.")] = ""
+    note: Annotated[str, Meta(max_length=500, description="The reason for the change.")] = ""
 
 
 class LimitView(Answer):
-    """`value` null: for each value of the key for which nothing else is said. `running` jobs have
-    this very value."""
+    """The limits for one value of a key. If `value` is null, they apply to each value without its
+    own. `running` counts the running jobs with exactly this value."""
 
     key: str
     value: str | None = None

@@ -1,4 +1,4 @@
-"""Locks: names that one owner at a time may have, or as many as there are places."""
+"""Request and response types for locks and semaphores."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from msgspec import Meta
 from .base import WAIT_SECONDS_MAX, Answer, Request, Time
 
 TTL_SECONDS_MAX = 3_600.0
-PLACES_MAX = 1_000  # of one lock
+PLACES_MAX = 1_000  # The largest size of a semaphore.
 
 Owner = Annotated[
     str,
     Meta(
         min_length=1, max_length=200,
-        description="Whoever asks: a text that nobody else uses, the same for repeated requests.",
+        description="A unique name for the caller. Use the same one for repeated requests.",
     ),
 ]  # fmt: skip
 Ttl = Annotated[
     float,
     Meta(
-        gt=0, le=TTL_SECONDS_MAX, description="The lock is lost so long after it was last renewed."
+        gt=0, le=TTL_SECONDS_MAX, description="The lease: how long the lock lasts without renewal."
     ),
 ]
 
@@ -31,7 +31,7 @@ class LockRequest(Request):
     ttl_seconds: Ttl = 30.0
     wait_seconds: Annotated[
         float,
-        Meta(ge=0, le=WAIT_SECONDS_MAX, description="How long to stand in the lock's queue."),
+        Meta(ge=0, le=WAIT_SECONDS_MAX, description="How long to wait if the lock is held."),
     ] = 0.0
 
 
@@ -42,7 +42,8 @@ class LockRenewal(Request):
 
 class LockSize(Request):
     size: Annotated[
-        int, Meta(ge=1, le=PLACES_MAX, description="How many places it has; 1 unless it is set.")
+        int,
+        Meta(ge=1, le=PLACES_MAX, description="How many may hold the lock at once. Default: 1."),
     ]
 
 
@@ -57,8 +58,8 @@ class LockHolder(Answer):
 
 
 class LockView(Answer):
-    """`fence` grows with every owner: what the lock protects can refuse a smaller one. Of several
-    owners, this is who asked, or else the first; `owner` is empty while all places are free."""
+    """A lock. `fence` is the fencing token, which grows with every owner. With several holders,
+    `owner` is the caller or else the first holder. It is empty if the lock is free."""
 
     name: str
     owner: str = ""

@@ -1,4 +1,4 @@
-"""The mailbox of a job: messages, replies and published state."""
+"""Request and response types for a job's mailbox: messages, replies and published state."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class MessageRequest(Request):
 
 
 def _cannot_start(request: Any) -> Broken | None:
-    """What a job must be like to be started by a message."""
+    """Checks that the request's job has options with which a message can start it."""
     job = request.job
     if job.unique_key is None:
         return "/job/unique_key", "The job needs a key, by which later messages find it."
@@ -101,7 +101,7 @@ class MessageView(Answer):
 
 
 class SentMessage(MessageView):
-    """`is_new_job`: the request has submitted the job."""
+    """A message that was just sent. `is_new_job` is true if the request also submitted the job."""
 
     is_new_job: bool = False
 
@@ -117,8 +117,8 @@ class StateView(Answer):
 
 
 class MailboxView(Answer):
-    """`is_open`: the job lives and takes messages. `receiving`: the topics that its function is
-    waiting for. `state`: all that it has published."""
+    """A job's mailbox. `is_open` is true while the job accepts messages. `receiving` lists the
+    topics that its function is waiting for, and `state` its published values."""
 
     job_id: str
     is_open: bool = False

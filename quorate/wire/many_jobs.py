@@ -1,4 +1,4 @@
-"""Jobs, many at a time: submitted, chosen by ids or a filter, counted."""
+"""Request and response types for batch submissions, bulk operations and job counts."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, Wa
 from .rules import Broken, Rule, Rules, any_given, exactly_one, left_out, unless, within
 
 IDS_MAX = 10_000
-# Of an answer to a batch: every node of the cluster also reads batches that say only once what
-# their jobs have in common.
+# This response header says that all nodes accept compact batches, which state common options once.
 TAKES_HEADER, TAKES_ALIKE = "X-Quorate-Takes", "alike"
-SENT_ALIKE = b'{"like":'  # so one of them begins
-ALIKE_BYTES_MAX = 512 << 10  # it is read at once
-COMMON_BYTES_MAX = 1 << 10  # else a short request would store much
+SENT_ALIKE = b'{"like":'  # The start of a compact batch.
+ALIKE_BYTES_MAX = 512 << 10  # A node parses it without yielding.
+COMMON_BYTES_MAX = 1 << 10  # Otherwise a short request could store a lot of data.
 EarlierUndo = Annotated[
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")] | None,
-    Meta(description="That of an answer before, if this request goes on with the same."),
+    Meta(description="The previous response's `undo`, to continue the same operation."),
 ]
 
 
 class BatchRequest(Request):
-    """Many jobs in one object; a bare array says the same."""
+    """A batch of jobs. A plain JSON array is accepted too."""
 
     jobs: list[JobRequest]
 
 
 class JobFilterRequest(Request):
-    """Jobs that fit all of these."""
+    """Selects the jobs that match all given fields."""
 
     RULES = Rules(
         any_given(
@@ -57,8 +56,8 @@ class JobFilterRequest(Request):
 
 
 class BulkRequest(Request):
-    """Exactly one of `ids` and `filter`; a filter works on at most 10,000 jobs a request. With
-    `dry_run` the answer says which they are, and nothing is done."""
+    """Selects jobs by exactly one of `ids` and `filter`. A filter affects at most 10,000 jobs per
+    request. `dry_run` lists the jobs without changing them."""
 
     RULES = Rules(exactly_one("ids", "filter", at="/ids"), within("filter"))
 
@@ -82,12 +81,14 @@ def _asks_too_much(request: Any) -> Broken | None:
     wanted = request.filter
     if wanted is None or all(getattr(wanted, name) is None for name in NOT_ASKED):
         return None
-    told = "the status is not asked by schedule or age: list the runs of the schedule"
-    return "/filter", told
+    message = (
+        "a status request cannot filter by schedule or age: list the runs of the schedule instead"
+    )
+    return "/filter", message
 
 
 class StatusRequest(BulkRequest):
-    """Exactly one of `ids` and `filter`, which looks at all but schedule and age here."""
+    """Selects jobs by exactly one of `ids` and `filter`. The filter cannot use schedule or age."""
 
     RULES = Rules(
         *BulkRequest.RULES.all,
@@ -108,9 +109,9 @@ class BatchError(Answer, omit_defaults=True):
 
 
 class BatchAnswer(Answer, omit_defaults=True):
-    """`ids` in the order of the request, null where refused. `existing` has the places of jobs that
-    were there before, under their `unique_key`; `warnings` name jobs that no registered worker can
-    ever take."""
+    """The result of a batch. `ids` are in request order, with null for refused jobs. `existing`
+    lists the indexes of jobs that already existed under their `unique_key`. `warnings` name jobs
+    that no registered worker can take."""
 
     ids: list[str | None]
     errors: list[BatchError]
@@ -128,20 +129,21 @@ class BatchMinimal(Answer):
 
 
 class ItemResult(Answer, omit_defaults=True):
-    """What happened to one job of several."""
+    """The outcome of a bulk operation for one job."""
 
     COMPONENT: ClassVar[str] = "BulkItem"
 
     id: str
-    ok: bool = field(default_factory=lambda: True)  # so that it is written, unlike a plain default
+    # A plain default would be omitted from the JSON.
+    ok: bool = field(default_factory=lambda: True)
     status: str | None = None
     code: str | None = None
     detail: str | None = None
 
 
 class BulkAnswer(Answer):
-    """`more`: the filter fits further jobs; send the request again. `undo`: for an hour
-    `POST /v1/undo/{undo}` takes it back."""
+    """The result of a bulk operation. If `more` is true, further jobs match: send the request
+    again. `POST /v1/undo/{undo}` reverts the operation within an hour."""
 
     items: list[ItemResult] = []
     more: bool = False
@@ -149,7 +151,7 @@ class BulkAnswer(Answer):
 
 
 class ClonesFilter(Request):
-    """Jobs that fit all of these. A schedule has backfills for its runs."""
+    """Selects the jobs that match all given fields. To repeat a schedule's runs, use a backfill."""
 
     RULES = Rules(any_given("status", "queue", "name", "tag", "metadata", "description"))
 
@@ -162,7 +164,7 @@ class ClonesFilter(Request):
 
 
 class ClonesRequest(Request):
-    """Jobs that fit `filter`, whatever has become of them. With `dry_run` nothing is done."""
+    """Clones the jobs that match `filter`, in any status. `dry_run` only lists them."""
 
     RULES = Rules(within("filter"))
 
@@ -170,26 +172,26 @@ class ClonesRequest(Request):
     ended_since: Annotated[
         Instant | None, Meta(description="Only jobs that ended then or later.")
     ] = None
-    cursor: Annotated[Cursor, Meta(description="The `next_cursor` of the answer before.")] = ""
+    cursor: Annotated[Cursor, Meta(description="The previous response's `next_cursor`.")] = ""
     dry_run: bool = False
 
 
 class ClonedJob(Answer):
-    """`clone_id` null: nothing was done."""
+    """A job and its clone. `clone_id` is null if no clone was created."""
 
     id: str
     clone_id: str | None = None
 
 
 class ClonesAnswer(Answer):
-    """Some of the jobs that fit, perhaps none; the next request goes on from `next_cursor`."""
+    """One page of cloned jobs, possibly empty. Continue with `next_cursor`."""
 
     items: list[ClonedJob] = []
     next_cursor: str | None = None
 
 
 class CountAnswer(Answer):
-    """`failed`: dead letters, which can be replayed."""
+    """Job counts by status. `failed` counts dead letters, which can be replayed."""
 
     pending: int = 0
     running: int = 0
@@ -197,7 +199,7 @@ class CountAnswer(Answer):
 
 
 class HeldJobs(Answer):
-    """Ready jobs of one queue and name that no worker gets."""
+    """The ready jobs of one queue and task that cannot be dispatched, and the reason."""
 
     queue: str
     name: str = ""

@@ -1,4 +1,4 @@
-"""What the leader does less of when it has too much to do."""
+"""Request and response types for the leader's load shedding."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ STAGE_MAX = 3
 
 
 class OverloadView(Answer):
-    """`stage` 0 to 3: from 1 on jobs of priority 8 to 10 do not start, from 2 on queries of
-    finished jobs are slow, at 3 new jobs are refused. `forced`: an operator said so."""
+    """The load-shedding `stage`, from 0 to 3. From stage 1, jobs of priority 8 to 10 do not start.
+    From stage 2, queries of finished jobs are slowed. At stage 3, new jobs are refused. `forced` is
+    true if an operator set the stage."""
 
     stage: int
     text: str = ""
@@ -22,6 +23,6 @@ class OverloadView(Answer):
 
 
 class OverloadRequest(Request):
-    """null: what is measured decides again. It holds until another node leads."""
+    """Fixes the load-shedding stage until the leader changes. null returns to automatic control."""
 
     stage: Annotated[int, Meta(ge=0, le=STAGE_MAX)] | None

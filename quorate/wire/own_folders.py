@@ -1,7 +1,7 @@
-"""Temporary folders that a killed process does not leave behind for good.
+"""Temporary folders that are cleaned up even after their process is killed.
 
-Each has a lock, which ends with its process: whoever makes another one of the kind removes those
-that nobody holds any more. They may be hundreds of megabytes, and have payloads in them.
+Each folder is locked by its process. Creating a folder deletes the unlocked ones of the same kind,
+which may be large and contain payloads.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import tempfile
 from glob import escape
 from pathlib import Path
 
-END = ".scratch"  # no folder that people have made, such as quorate-backup-20261224
+END = ".scratch"  # Keeps users' own folders, such as quorate-backup-20261224, from matching.
 
 
 class OwnFolder:
-    """At `path`, until `close` or the end of its block; in the folder for temporary files, if no
-    other is given. No two kinds have the same `start` and `end`."""
+    """A locked temporary folder at `path`, deleted by `close` or at the end of its `with` block.
+    The name's prefix `start` and suffix `end` must be unique to this kind of folder."""
 
     def __init__(self, start: str, end: str = END, within: Path | None = None) -> None:
         within = Path(tempfile.gettempdir()) if within is None else within
@@ -29,12 +29,12 @@ class OwnFolder:
         while True:
             self.path = Path(tempfile.mkdtemp(prefix=start, suffix=end, dir=within))
             self._lock = _locked(self.path)
-            if self.path.exists():  # nobody else has found it before it was locked
+            if self.path.exists():  # Another process may have deleted it before the lock.
                 break
             self._unlock()
 
     def close(self) -> None:
-        """Removes it with all that is in it."""
+        """Deletes the folder and its contents."""
         shutil.rmtree(self.path, ignore_errors=True)
         self._unlock()
 
@@ -51,7 +51,7 @@ class OwnFolder:
 
 
 def _locked(folder: Path) -> int | None:
-    """The descriptor that holds the lock; None if somebody else does, or it cannot be had."""
+    """Locks a folder and returns the descriptor. Returns None if the lock is unavailable."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError:

@@ -1,7 +1,7 @@
-"""Parameters of templates, and where their values go.
+"""Template parameters, and the substitution of their values.
 
-A placeholder is a value in a tree, `{"$param": "day"}`, never a part of a text: so no value can
-become a command, a path or a second field. `{"$value": X}` stands for X, whatever that looks like.
+A placeholder such as `{"$param": "day"}` is always a whole JSON value, never part of a string,
+which rules out injection. `{"$value": X}` stands for the literal X.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _EXAMPLES: dict[str, Any] = {
 
 
 class Unfit(Exception):
-    """A value that a parameter does not take; `name` is the parameter's."""
+    """A value is invalid for the parameter `name`."""
 
     def __init__(self, name: str, told: str) -> None:
         super().__init__(told)
@@ -52,15 +52,16 @@ class Unfit(Exception):
 
 
 class Parameter(Request):
-    """What one value may be. It must be given unless there is a `default`. `minimum` and `maximum`
-    bound numbers, `min_length` and `max_length` texts and lists."""
+    """The type and constraints of a template parameter, which is required unless it has a
+    `default`. `minimum` and `maximum` apply to numbers, `min_length` and `max_length` to strings
+    and lists."""
 
     type: Kind = "string"
     description: Annotated[str, Meta(max_length=500)] | None = None
     default: JsonValue | UnsetType = UNSET
     example: Annotated[
         JsonValue | UnsetType,
-        Meta(description="With it the template is checked, and the form filled in."),
+        Meta(description="A sample value that validates the template and prefills the form."),
     ] = UNSET
     choices: Annotated[list[JsonValue], Meta(min_length=1, max_length=CHOICES_MAX)] | None = None
     minimum: float | None = None
@@ -69,7 +70,7 @@ class Parameter(Request):
     max_length: Length | None = None
 
     def broken(self) -> Broken | None:
-        """What contradicts itself."""
+        """Returns an error if the default or the example violates the parameter's constraints."""
         for name in ("default", "example"):
             value = getattr(self, name)
             if value is not UNSET and value is not None and (told := self.refusal(value)):
@@ -77,7 +78,7 @@ class Parameter(Request):
         return None
 
     def refusal(self, value: Any) -> str:
-        """Why it does not take this value; "" if it does."""
+        """Returns why `value` is invalid, or an empty string if it is valid."""
         if not isinstance(value, _TYPES[self.type]) or (
             isinstance(value, bool) and self.type in ("integer", "number")
         ):
@@ -95,7 +96,7 @@ class Parameter(Request):
         return ""
 
     def sample(self) -> Any:
-        """A value that should do."""
+        """Returns a plausible value, for validating the template."""
         for given in (self.example, self.default):
             if given is not UNSET:
                 return given
@@ -139,7 +140,7 @@ def _short(value: Any) -> str:
 
 
 def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> dict[str, Any]:
-    """One for each parameter: given, or its default. Raises Unfit."""
+    """Returns each parameter's validated value, given or default. Raises Unfit."""
     for name in given:
         if name not in parameters:
             known = ", ".join(parameters) or "none"
@@ -157,7 +158,7 @@ def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> 
 
 
 class Place(NamedTuple):
-    """A placeholder: the parameter, and the way to it through names and positions."""
+    """A placeholder's parameter name and its path in the definition."""
 
     name: Any
     path: tuple[str | int, ...]
@@ -191,7 +192,7 @@ def _children(tree: Any) -> Iterable[tuple[str | int, Any]]:
 
 
 def in_text(tree: Any) -> tuple[str | int, ...] | None:
-    """Where somebody has written a placeholder inside of a text, which nothing would fill in."""
+    """Returns the path of the first placeholder that was mistakenly written inside a string."""
     if isinstance(tree, str):
         return () if _IN_TEXT.search(tree) else None
     for step, inner in _children(tree):
@@ -230,12 +231,12 @@ def filled(tree: Any, values: Mapping[str, Any]) -> Any:
 
 
 def read_back(tree: Any, made: Any) -> dict[str, Any]:
-    """The way back: with which values `filled` has made this of the tree, as far as they show."""
+    """Recovers the parameter values from `made`, a result of `filled`, as far as possible."""
     return read_at(places(tree), made)
 
 
 def read_at(placed: Iterable[Place], made: Any) -> dict[str, Any]:
-    """The same for `places` that are known."""
+    """Reads the parameter values from `made` at the given placeholder positions."""
     found = {}
     for name, path in placed:
         value = made

@@ -1,4 +1,4 @@
-"""Questions of functions to people."""
+"""Request and response types for the questions that durable functions ask people."""
 
 from __future__ import annotations
 
@@ -17,27 +17,26 @@ REMIND_SECONDS_MIN = 60.0
 
 
 class Asked(Request):
-    """What people are asked, and `note`, what they should know. `schema`: of the answer, as JSON
-    Schema. `to`: the channel by which they hear of it, again after `remind_seconds` each; 0: once.
-    """
+    """A question to a person. `note` gives background, and `schema` is the answer's JSON Schema.
+    The channel `to` is notified, and again every `remind_seconds` unless that is 0."""
 
     text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARACTERS_MAX)]
-    schema: Annotated[Raw, Meta(description="JSON Schema, as types of Python lead to it.")]
+    schema: Annotated[Raw, Meta(description="JSON Schema, as generated from a Python type.")]
     to: Label | None = None
     note: Annotated[str, Meta(max_length=NOTE_CHARACTERS_MAX)] = ""
     remind_seconds: Annotated[float, Meta(ge=0, le=YEAR_SECONDS)] = 0.0
 
 
 class AnswerRequest(Request):
-    """`name`: whoever answers by a link may say who he is."""
+    """The answer to a question. A person who answers through a link may give a `name`."""
 
     value: Annotated[Raw, Meta(description="Of the type that the question expects.")]
     name: Annotated[str, Meta(max_length=100)] = ""
 
 
 class QuestionView(Answer):
-    """`status`: whether it is open, was answered, or is over as its job has ended or its time was
-    up. Of those that have ended the texts are gone."""
+    """A question. Its `status` is `over` if it timed out or its job ended. The texts are deleted
+    once the question is no longer open."""
 
     id: str
     text: str = ""
@@ -49,6 +48,6 @@ class QuestionView(Answer):
     queue: str | None = None
     asked_at: Time | None = None
     due_at: Time | None = None
-    told: Annotated[int, Meta(description="So many messages were sent.")] = 0
+    told: Annotated[int, Meta(description="The number of notifications sent.")] = 0
     answered_by: str | None = None
     answered_at: Time | None = None

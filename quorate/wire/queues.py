@@ -1,4 +1,4 @@
-"""Queues: what waits in them, and what operators say of them."""
+"""Request and response types for queues: their job counts, pauses and limits."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ AgingSeconds = Annotated[float, Meta(ge=1, le=30 * 86_400)]
 
 
 class QueueView(Answer):
-    """`ready` jobs wait for a worker, the oldest since `oldest_ready_seconds`. `jobs_max` bounds
-    all that are pending, beside the setting queue_jobs_max."""
+    """A queue's counts and settings. `ready` jobs wait for a worker, the oldest for
+    `oldest_ready_seconds`. `jobs_max` limits pending jobs, in addition to the setting
+    queue_jobs_max."""
 
     name: str
     scheduled: int = 0
@@ -43,7 +44,7 @@ class QueueView(Answer):
 
 
 class PurgedQueue(Answer):
-    """`more`: so many were pending that some are left; ask again."""
+    """The result of a purge. If `more` is true, pending jobs remain: send the request again."""
 
     COMPONENT: ClassVar[str] = "PurgedAnswer"
 
@@ -61,27 +62,31 @@ class QueuePauseRequest(Request):
 
 
 class TaskChange(LimitChange, kw_only=True):
-    """What is left out stays as it is; null takes a limit away."""
+    """Changes a pause or limits. Omitted fields stay the same, and null removes a limit."""
 
     paused: bool | UnsetType = UNSET
     note: Note | UnsetType | None = UNSET
 
 
 class QueueChange(TaskChange, kw_only=True):
-    """What is left out stays as it is; null takes a limit away."""
+    """Changes a queue's settings. Omitted fields stay the same, and null removes a limit."""
 
     jobs_max: JobsMax | UnsetType | None = UNSET
     fair_by: Annotated[
         Label | UnsetType | None,
-        Meta(description="A key of jobs whose values share the queue, as customer; null: none."),
+        Meta(
+            description="The key, e.g. customer, whose values share the queue fairly; null: none."
+        ),
     ] = UNSET
     weight: Annotated[
         QueueWeight | UnsetType | None,
-        Meta(description="How much of busy workers it gets beside other queues; null: as others."),
+        Meta(
+            description="The queue's share of worker time, relative to other queues; null: equal."
+        ),
     ] = UNSET
     aging_seconds: Annotated[
         AgingSeconds | UnsetType | None,
-        Meta(description="A waiting job gets one priority more urgent each time; null: never."),
+        Meta(description="A job gains one priority level per this much waiting; null: never."),
     ] = UNSET
     by_deadline: Annotated[
         bool | UnsetType,

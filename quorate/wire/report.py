@@ -1,4 +1,4 @@
-"""The report: what ended in a day, a week or a month, and what it cost."""
+"""Response types for the report of finished jobs and their cost, per day, week or month."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ Order = Literal["jobs", "failed", "slowest", "busy", "cost", "waste"]
 
 
 class ReportRow(Answer):
-    """`success_rate`: of those that completed or failed. Seconds are of the last attempt, but for
-    `worker_seconds`, which are all. `name` null: too many names, counted together.
+    """The statistics of one group of jobs. A null `name` collects the groups beyond the limit.
 
-    Money is in whole millionths, null where no worker said a price: `priced` jobs paid
-    `cost_micros` for all their attempts, `waste_micros` of it for those that failed or were lost.
-    What is saved is what cheaper hours and preemptible workers cost less than regular ones.
-    `cpu_seconds` are of all attempts that were measured, `memory_bytes` the most that one with a
-    process held; null: nobody said it."""
+    `success_rate` counts only completed and failed jobs. Durations are those of the last attempt,
+    except `worker_seconds`, which covers all attempts.
+
+    Money is in millionths, or null if no worker has a price. The `priced` jobs cost `cost_micros`,
+    of which failed or lost attempts cost `waste_micros`. Savings are relative to regular prices.
+
+    `cpu_seconds` sums the measured attempts, and `memory_bytes` is the highest peak of an attempt's
+    process. Both are null if not reported.
+    """
 
     name: str | None = None
     completed: int = 0

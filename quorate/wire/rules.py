@@ -1,7 +1,8 @@
-"""What several fields of a request say together, declared once beside them as `RULES`.
+"""Validation rules that span several fields of a request, declared in its class as `RULES`.
 
-From a rule follow the check, with its words and its place in the body, and the JSON Schema that the
-OpenAPI document shows. What depends on the clock, on what is stored or on who asks is no rule.
+Each rule provides both the check, with its message and JSON pointer, and the JSON Schema for the
+OpenAPI document. Checks that depend on the clock, on stored state or on the caller do not belong
+here.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from msgspec import NODEFAULT, UNSET
 from msgspec.structs import fields
 
 Schema = dict[str, Any]
-Broken = tuple[str, str]  # where, as a JSON pointer, and what is wrong
+Broken = tuple[str, str]  # A violation: its JSON pointer and its message.
 
 NULL: Schema = {"type": "null"}
 GIVEN: Schema = {
     "type": ["array", "boolean", "number", "object", "string"],
-    "additionalProperties": True,  # said, as types for TypeScript would take an object to be empty
+    "additionalProperties": True,  # Otherwise TypeScript generators assume an empty object.
 }
-ABSENT: Schema = {"not": {}}  # a payload that is null is one
+ABSENT: Schema = {"not": {}}  # The field must be missing. A null payload counts as present.
 
 
 class Rule(NamedTuple):
-    """`broken` judges a request, and `schema` says the same for a type of requests. `about`: where
-    this field is null, the rule is kept."""
+    """One validation rule. `broken` checks a request, and `schema` returns the equivalent JSON
+    Schema for a request type. The check is skipped if the field named by `about` is null."""
 
     broken: Callable[[Any], Broken | None]
     schema: Callable[[type], Schema]
@@ -36,8 +37,8 @@ class Rule(NamedTuple):
 
 
 class Rules:
-    """All rules of a type. A job has ten, and mostly none of the fields that they are about, which
-    is told by one comparison."""
+    """All rules of a request type. One comparison skips the rules whose fields are all null, which
+    is the usual case."""
 
     __slots__ = ("_always", "_by_field", "_none", "_values", "all")
 
@@ -52,11 +53,11 @@ class Rules:
         self._values, self._none = _values(*by_field), (None,) * len(by_field)
 
     def among(self, names: Container[str]) -> Rules:
-        """Those that a request can break which says nothing but these fields."""
+        """Returns the rules that can apply to a request that sets only the fields `names`."""
         return Rules(*(rule for rule in self.all if not rule.about or rule.about in names))
 
     def broken(self, request: Any) -> Broken | None:
-        """The first one that the request does not keep."""
+        """Returns the request's first violation, or None."""
         for judge in self._always:
             if found := judge(request):
                 return found
@@ -70,23 +71,24 @@ class Rules:
         return None
 
     def schemas(self, kind: type) -> list[Schema]:
-        """What they add to the schema of a type."""
+        """Returns the schemas that these rules add to the request type."""
         return [found for rule in self.all if (found := rule.schema(kind))]
 
 
 def _values(*names: str) -> Callable[[Any], tuple[Any, ...]]:
-    if len(names) > 1:  # of one it would be no tuple
+    if len(names) > 1:  # With one name, attrgetter returns no tuple.
         return attrgetter(*names)
     return lambda request: tuple(getattr(request, name) for name in names)
 
 
 def silent(kind: type) -> Schema:
-    """Of a rule that the types say already, or another rule."""
+    """Returns an empty schema, for a rule that the types or other rules already document."""
     return {}
 
 
 def is_given(value: Any) -> bool:
-    """A switch is given when it is on; 0 and texts without characters are values."""
+    """Returns whether a field is set. None, UNSET and False are not set; 0 and empty strings
+    are."""
     return value is not None and value is not UNSET and value is not False
 
 
@@ -94,7 +96,7 @@ def is_given(value: Any) -> bool:
 
 
 def exactly_one(*names: str, told: str = "", at: str | None = None) -> Rule:
-    """`at`: where a refusal points to; left out, to the field that is missing or too many."""
+    """Requires exactly one of the fields. `told` overrides the message, and `at` the pointer."""
     values = attrgetter(*names)
     text = told or f"give exactly one of {', '.join(names[:-1])} and {names[-1]}"
 
@@ -127,7 +129,7 @@ def any_given(*names: str, told: str = "", at: str = "") -> Rule:
 
 
 def not_both(one: str, other: str, told: str = "", at: str = "") -> Rule:
-    """`at`: where a refusal points to; left out, to `one`, which is the rarer field."""
+    """Forbids setting both fields. `one` should be the rarer field, and is the default for `at`."""
     values = attrgetter(one, other)
     refusal = at or f"/{one}", told or f"give {one} or {other}, not both"
 
@@ -142,7 +144,7 @@ def not_both(one: str, other: str, told: str = "", at: str = "") -> Rule:
 
 
 def needs(name: str, other: str, told: str = "") -> Rule:
-    """`name` is given only beside `other`."""
+    """Allows the field `name` only together with `other`."""
     values = attrgetter(name, other)
     refusal = f"/{name}", told or f"this goes with `{other}`"
 
@@ -157,8 +159,8 @@ def needs(name: str, other: str, told: str = "") -> Rule:
 
 
 def alone(name: str, *beside: str, told: str, usual: Mapping[str, Any] | None = None) -> Rule:
-    """If `name` is given, no other field is but those. A field that has its value in `usual` counts
-    as left out."""
+    """If `name` is set, forbids all other fields except `beside`. A field whose value equals the
+    one in `usual` counts as omitted."""
 
     def others(kind: type) -> dict[str, Any]:
         defaults = {**_defaults(kind), **(usual or {})}
@@ -181,8 +183,8 @@ def alone(name: str, *beside: str, told: str, usual: Mapping[str, Any] | None = 
 
 
 def fits(name: str, pattern: str, told: str) -> Rule:
-    """What a type says with `pattern` is for fields that a body may hold thousands of times over,
-    as the decoder would look at each. The type tells the pattern, and this judges by it."""
+    """Requires a field to match `pattern`. The field's type only documents the pattern, because the
+    decoder would match it for each of possibly thousands of values in a body."""
     matches = re.compile(pattern).match
     refusal = f"/{name}", f"this does not fit its rule: {told}"
 
@@ -194,8 +196,8 @@ def fits(name: str, pattern: str, told: str) -> Rule:
 
 
 def within(name: str) -> Rule:
-    """What stands in this field, or each item of it, keeps its own rules."""
-    place = f"/{name.rstrip('_')}"  # as `except_`, which is a word of Python
+    """Applies the rules of the nested request in the field `name`, or of each item in it."""
+    place = f"/{name.rstrip('_')}"  # For keywords such as `except_`.
 
     def broken(request: Any) -> Broken | None:
         value = getattr(request, name)
@@ -222,7 +224,7 @@ def _defaults(kind: type) -> Mapping[str, Any]:
 
 
 def left_out(kind: type, *names: str) -> dict[str, Schema]:
-    """These fields as they are when nothing is said."""
+    """Returns the schemas that require these fields to have their defaults."""
     return {name: _silence(_defaults(kind)[name]) for name in names}
 
 
@@ -233,7 +235,7 @@ def _silence(default: Any) -> Schema:
 
 
 def given(kind: type, name: str) -> dict[str, Schema]:
-    """This field with any value that is one."""
+    """Returns the schema that requires this field to be set."""
     field = next(each for each in fields(kind) if each.name == name)
     if field.default is UNSET:
         return {name: {}}
@@ -245,10 +247,10 @@ def _is_switch(annotation: Any) -> bool:
 
 
 def with_fields(properties: dict[str, Schema], *required: str) -> Schema:
-    """These fields fit, and some of them are there."""
+    """Returns an object schema with these properties, of which `required` must be present."""
     return {"required": list(required), "properties": properties}
 
 
 def unless(properties: dict[str, Schema]) -> Schema:
-    """These fields fit if they are there."""
+    """Returns an object schema in which these properties are optional."""
     return {"properties": properties}

@@ -1,4 +1,4 @@
-"""How many workers each pool needs, and workers that leave by name."""
+"""Request and response types for autoscaling: the workers that pools need, and scaling in."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ PoolName = Annotated[str, Meta(min_length=1, max_length=10 * LABEL_CHARACTERS_MA
 
 
 class PoolView(Answer):
-    """Workers that offer the same, or have the same label `pool`. Those that drain do not count.
-    `held_jobs` wait for something that more workers would not help: `held_by` says what."""
+    """The demand of a worker pool: workers with the same offer or the same `pool` label, excluding
+    draining ones. More workers would not help the `held_jobs`, and `held_by` says why."""
 
     COMPONENT: ClassVar[str] = "PoolAnswer"
 
@@ -32,8 +32,8 @@ class PoolView(Answer):
     due_jobs: Annotated[int, Meta(description="Due within `lead_seconds`.")] = 0
     held_jobs: int = 0
     held_by: list[str] = []
-    work_seconds: Annotated[float, Meta(description="Of the jobs that wait or will be due.")] = 0.0
-    lead_seconds: Annotated[float, Meta(description="So long workers took to appear lately.")] = 0.0
+    work_seconds: Annotated[float, Meta(description="The work in waiting and soon due jobs.")] = 0.0
+    lead_seconds: Annotated[float, Meta(description="The recent start-up time of workers.")] = 0.0
     why: str = ""
 
 
@@ -42,8 +42,8 @@ class ScalingAnswer(Answer):
 
 
 class PoolReleaseRequest(Request):
-    """`count` workers of the pool finish what they run and leave, one unless it is said. With
-    `keep` all but so many, and the answer has those that are still leaving: it may be repeated."""
+    """Drains `count` workers of a pool, by default one. With `keep`, drains all but that many and
+    also lists those already draining, so the request can be repeated safely."""
 
     RULES = Rules(not_both("keep", "count"))
 
@@ -53,7 +53,7 @@ class PoolReleaseRequest(Request):
 
 
 class ReleasedView(Answer):
-    """`running`: so many jobs it finishes first."""
+    """A draining worker. `running` counts the jobs that it must finish first."""
 
     COMPONENT: ClassVar[str] = "ReleasedAnswer"
 

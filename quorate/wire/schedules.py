@@ -1,5 +1,6 @@
-"""Schedules: what requests say of them beside `parsing.schedule_fields`, and how they are shown. A
-definition reads like the request that makes it, so it can be changed and sent back.
+"""Request and response types for schedules, in addition to `parsing.schedule_fields`.
+
+A returned definition has the form of a request, so it can be edited and sent back.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class ScheduleRequest(ScheduleFields, forbid_unknown_fields=True, kw_only=True):
 
 
 class PreviewRequest(ScheduleRequest, forbid_unknown_fields=True, kw_only=True):
-    """A schedule that need not exist; the fields of its job may be left out."""
+    """A schedule definition to preview without storing it. The job's fields may be omitted."""
 
     RULES = Rules(GOOD_ID, *SAYS_WHEN)
 
@@ -56,13 +57,13 @@ class PreviewRequest(ScheduleRequest, forbid_unknown_fields=True, kw_only=True):
 
 
 class PauseRequest(Request):
-    """`note`: why; left out, that of a pause before this one stays."""
+    """Pauses a schedule. `note` is the reason. If it is omitted, an earlier note is kept."""
 
     note: NoteText | None = None
 
 
 class TriggerNowRequest(Request):
-    """What this one run has different; `overlap` says what becomes of runs that are alive."""
+    """Runs a schedule now, with overrides for this run. `overlap` applies to unfinished runs."""
 
     payload: Payload = UNSET
     queue: QueueName | None = None
@@ -73,7 +74,7 @@ class TriggerNowRequest(Request):
 
 
 class BackfillRequest(Request, kw_only=True):
-    """The occurrences from `from` (included) until `to` (excluded), one after the other."""
+    """Runs the occurrences from `from` (inclusive) to `to` (exclusive), in order."""
 
     from_: Instant = field(name="from")
     to: Instant
@@ -89,7 +90,7 @@ class BackfillRequest(Request, kw_only=True):
 
 
 class TriggerAnswer(ReadAsDict, omit_defaults=True):
-    """One source of instants; the other ones are left out."""
+    """One trigger of a schedule. Fields of the other trigger kinds are omitted."""
 
     schedule: str | None = None
     every_seconds: float | None = None
@@ -103,7 +104,7 @@ class DstAnswer(ReadAsDict):
 
 
 class WindowAnswer(ReadAsDict, omit_defaults=True):
-    """`weekdays` left out: on all of them."""
+    """A time window or blackout. Without `weekdays`, it applies every day."""
 
     from_: str = field(name="from")
     to: str
@@ -111,7 +112,7 @@ class WindowAnswer(ReadAsDict, omit_defaults=True):
 
 
 class CallbackAnswer(ReadAsDict, omit_defaults=True, kw_only=True):
-    """A job that follows the end of a run; what few jobs have is left out."""
+    """A follow-up job of a schedule's runs. Rare options are omitted if they are not set."""
 
     name: str
     payload: JsonValue
@@ -142,7 +143,7 @@ Callback = Annotated[dict[str, Any], as_dict(CallbackAnswer)]
 
 
 class ScheduleDefinition(Answer, kw_only=True):
-    """All that a request can say about a schedule, but its id and whether it is paused."""
+    """A schedule's definition, without its id and its paused state."""
 
     name: str = ""
     schedule: str | None = None
@@ -241,7 +242,7 @@ class FieldChange(Answer):
 
 
 class ScheduleChange(ScheduleView, kw_only=True):
-    """A schedule after PUT or PATCH. `unchanged`: the definition was stored like this already."""
+    """A schedule after PUT or PATCH. `outcome` is `unchanged` if the definition was identical."""
 
     COMPONENT: ClassVar[str] = "ScheduleChanged"
 
@@ -251,7 +252,8 @@ class ScheduleChange(ScheduleView, kw_only=True):
 
 
 class ScheduleResumed(ScheduleView, kw_only=True):
-    """What the pause left out; `more`: there were more than were counted."""
+    """A resumed schedule. `left_out` counts the runs that the pause skipped, and `more` is true if
+    counting stopped early."""
 
     left_out: int = 0
     left_out_first: Time | None = None
@@ -263,7 +265,7 @@ class ScheduleResumed(ScheduleView, kw_only=True):
 
 
 class Note(Answer):
-    """Why an occurrence is not where one would expect it."""
+    """The reason why an occurrence was moved or is otherwise irregular."""
 
     COMPONENT: ClassVar[str] = "NoteAnswer"
 
@@ -272,8 +274,8 @@ class Note(Answer):
 
 
 class Occurrence(Answer, kw_only=True):
-    """One moment that the definition names. `runs` false: something takes it out, `reason` says
-    what. `utc` is when it runs, `nominal_at` what was planned before jitter."""
+    """One occurrence of a schedule. If `runs` is false, `reason` says what excludes it. `utc` is
+    its start time, and `nominal_at` the planned time before jitter."""
 
     COMPONENT: ClassVar[str] = "OccurrenceAnswer"
 
@@ -287,15 +289,17 @@ class Occurrence(Answer, kw_only=True):
 
 
 class Forecast(Answer, kw_only=True):
-    """`complete`: nothing comes after these. If not, and there are fewer than asked for, the search
-    was cut short: ask again with `after`."""
+    """A schedule's next occurrences. `complete` means that there are no later ones. Otherwise, a
+    short list means that the search stopped early: ask again with `after`."""
 
     COMPONENT: ClassVar[str] = "NextAnswer"
 
     schedule_id: str | None = None
     timezone: str = "UTC"
     explanation: str = ""
-    releases: Annotated[str, Meta(description="Of the zone data and the cron parser used.")] = ""
+    releases: Annotated[str, Meta(description="The versions of the zone data and cron parser.")] = (
+        ""
+    )
     next: list[Occurrence] = []
     complete: bool = True
 
@@ -319,7 +323,7 @@ class ScheduleDiff(Answer, kw_only=True):
 
 
 class Triggered(Answer):
-    """`job_id` is null when the overlap policy made it wait or left it out."""
+    """The result of a manual run. `job_id` is null if the overlap policy buffered or skipped it."""
 
     job_id: str | None
     schedule_id: str = ""
@@ -327,7 +331,7 @@ class Triggered(Answer):
 
 
 class Backfill(Answer, kw_only=True):
-    """A range of occurrences that is made up for. `backfill_id` is null for a dry run."""
+    """A backfill of a range of occurrences. `backfill_id` is null for a dry run."""
 
     COMPONENT: ClassVar[str] = "BackfillAnswer"
 
@@ -343,7 +347,8 @@ class Backfill(Answer, kw_only=True):
 
 
 class BackfillProgress(Answer, kw_only=True):
-    """`waiting` have not started yet, `skipped` the overlap policy left out."""
+    """A backfill's progress. `waiting` runs have not started, and the overlap policy dropped the
+    `skipped` ones."""
 
     backfill_id: int
     status: Annotated[str, choice("running", "finished")] = ""
@@ -370,7 +375,7 @@ class RunsPage(Answer):
 
 
 class ScheduleEvent(Answer, kw_only=True):
-    """One thing that happened to a schedule; equal ones in a row are told once with a `count`."""
+    """An event in a schedule's timeline. Consecutive equal events are merged, with a `count`."""
 
     COMPONENT: ClassVar[str] = "ScheduleEventAnswer"
 

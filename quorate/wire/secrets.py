@@ -1,4 +1,4 @@
-"""Secrets: values that jobs refer to by name."""
+"""Request and response types for secrets, which jobs refer to by name."""
 
 from __future__ import annotations
 

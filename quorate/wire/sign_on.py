@@ -1,4 +1,4 @@
-"""Sign-on: issuers of OpenID Connect whose tokens are good for a key."""
+"""Types for single sign-on: OpenID Connect issuers whose tokens can be exchanged for API keys."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ Given = Annotated[str, Meta(min_length=1, max_length=500)]
 
 
 class Grant(Struct, frozen=True, kw_only=True):
-    """Who has this value among those of a claim, e.g. `groups`; `*` at its end stands for
-    anything."""
+    """Grants `role` to tokens whose `claim`, such as `groups`, contains `value`. A trailing `*` in
+    `value` is a wildcard."""
 
     claim: Given
     value: Given
@@ -26,9 +26,9 @@ class Grant(Struct, frozen=True, kw_only=True):
 
 
 class SignOn(Struct, frozen=True, kw_only=True):
-    """`client_id`: whom tokens have to be meant for (`aud`). `client_secret`: the name of a secret
-    that has it, if the issuer gave one. The first grant that fits counts; without one nobody gets
-    in."""
+    """A single sign-on provider. `client_id` must match the token's `aud`. `client_secret` names
+    the stored secret that holds the client secret, if any. The first matching grant applies, and a
+    token without one is refused."""
 
     issuer: Annotated[Given, Meta(extra_json_schema={"pattern": "^https?://[^/]"})]
     client_id: Given

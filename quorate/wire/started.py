@@ -1,4 +1,4 @@
-"""Jobs that begin because something has happened: by an event, or by a delivery of others."""
+"""The definition of a job that an event or an incoming webhook starts."""
 
 from __future__ import annotations
 
@@ -21,27 +21,31 @@ EventName = Annotated[
 KEYLESS: Schema = {
     "properties": {"on_conflict": {"const": "in_order"}, "delay_max_seconds": NULL},
 }
-TOLD = "its payload is what has happened: name a task, and give it none"
+PAYLOAD_IS_EVENT = (
+    "the job's payload is the event itself: name a task, and give neither a payload nor a command"
+)
 
 
 def _has_another_payload(request: Any) -> Broken | None:
     if request.name is UNSET:
         return "/name", "this field is required"
     if request.command is not None:
-        return "/command", TOLD
-    return None if request.payload is UNSET else ("/payload", TOLD)
+        return "/command", PAYLOAD_IS_EVENT
+    return None if request.payload is UNSET else ("/payload", PAYLOAD_IS_EVENT)
 
 
 def _has_no_key(request: Any) -> Broken | None:
     has_more = request.delay_max_seconds is not None or request.on_conflict != "in_order"
     if request.key is None and has_more:
-        return "/key", "say what the key is: where in the body it stands, as /customer"
+        return "/key", (
+            "this needs a key: give the JSON pointer of the key in the body, such as /customer"
+        )
     return None
 
 
 class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A job without a payload: it gets `event`, the name of what has happened, and `body`, what was
-    said of it."""
+    """A job that an event or webhook starts. Its payload is generated, and has the event's name in
+    `event` and its data in `body`."""
 
     RULES = Rules(
         Rule(
@@ -56,8 +60,10 @@ class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only
     key: Annotated[
         Pointer | None,
         Meta(
-            description="Where in the body the key of the job is, as /customer. Each task has keys "
-            "of its own; see on_conflict."
+            description=(
+                "The JSON pointer of the job's key in the body, such as /customer. Keys are "
+                "scoped per task; see on_conflict."
+            )
         ),
     ] = None
     on_conflict: OnConflict = "in_order"

@@ -1,4 +1,4 @@
-"""Counts of the whole cluster."""
+"""Response types for cluster-wide job and worker counts."""
 
 from __future__ import annotations
 

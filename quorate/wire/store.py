@@ -1,5 +1,5 @@
-"""What a cluster says of the store for large payloads and outputs, which it does not know itself:
-how files there are named, and which of them nothing refers to any more."""
+"""Types for the external store of large payloads and outputs. The cluster never accesses the store,
+but says how to name files and which ones are still referenced."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from msgspec import Meta
 from .base import Answer, Request, Time
 from .jobs import JobId
 
-JOBS_MAX = 1_000  # of one request
+JOBS_MAX = 1_000  # Per request.
 FILES_MAX = 10_000
 
-FileId = Annotated[str, Meta(pattern="^[0-9a-f]{32}$(?!\n)", description="As it is in its name.")]
+FileId = Annotated[
+    str, Meta(pattern="^[0-9a-f]{32}$(?!\n)", description="The id in the file's name.")
+]
 
 
 class StoreView(Answer):
-    """A larger payload than `payload_max_bytes` has to go to a store. Names there carry `mark`, so
-    that nobody takes the files of another cluster for his own; whoever asks cleans up those whose
-    mark begins with `cleans`. Both are empty while the cluster has no identity."""
+    """The settings for the external store. Payloads above `payload_max_bytes` must go there. File
+    names contain `mark`, which separates the files of different clusters. The caller may clean up
+    files whose mark starts with `cleans`. Both are empty while the cluster has no id."""
 
     payload_max_bytes: int
     mark: str = ""
@@ -35,8 +37,8 @@ class StoredJobsRequest(Request):
 
 
 class StoredJobsAnswer(Answer):
-    """`forgotten`: nobody has a record of these any more. While finished jobs are lacking at the
-    answering node there are none, and `complete` is false."""
+    """`forgotten` lists the jobs of which no record remains. If the responding node's history has
+    gaps, the list is empty and `complete` is false."""
 
     forgotten: list[str] = []
     complete: bool = True
@@ -47,7 +49,7 @@ class StoredFilesRequest(Request):
 
 
 class StoredFilesAnswer(Answer):
-    """`used`: something that is not over refers to these, such as a waiting job or a schedule, or
-    they are not for who asks to clean up."""
+    """`used` lists the files that must be kept: a live job, schedule or similar refers to them, or
+    the caller may not clean them up."""
 
     used: list[str] = []

@@ -63,7 +63,7 @@ class DeclaredOptions(Answer):
 
 
 class TaskNameView(Answer):
-    """What is said of all jobs of one name, whatever their queue."""
+    """The settings for all jobs of one task, across queues."""
 
     COMPONENT: ClassVar[str] = "TaskAnswer"
 
@@ -84,7 +84,7 @@ class TaskNameView(Answer):
 
 
 class NameChange(TaskChange, kw_only=True):
-    """What is left out stays as it is; null takes a limit away."""
+    """Changes a task's settings. Omitted fields stay the same, and null removes a limit."""
 
     breaker: BreakerCount | UnsetType | None = UNSET
     probe_seconds: ProbeSeconds | UnsetType | None = UNSET

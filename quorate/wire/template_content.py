@@ -1,6 +1,5 @@
-"""What of a template is kept, and by which digest it is known. Nodes and clients
-ask alike, so that an application can tell a cluster of hundreds in one small request.
-"""
+"""The canonical form and digest of a template's content. Clients and nodes compute the same digest,
+so one small request can compare hundreds of templates."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ REQUESTS: dict[str, type[Struct]] = {
 
 
 def content_of(request: TemplateContent) -> bytes:
-    """What is kept, without fields that say what is so without them."""
+    """Returns the canonical JSON that is stored, without fields that have their default values."""
     kind = kind_of(request)
     definition = getattr(request, kind)
     shorter = _without_defaults(definition, REQUESTS[kind])
@@ -57,13 +56,13 @@ def _defaults(request: type[Struct]) -> dict[str, Any]:
 
 
 def digest_of(content: bytes) -> str:
-    """The same for content that means the same: 1.0 is 1, whatever language has written it."""
+    """Returns the digest of a template's content. 1.0 and 1 give the same digest."""
     same = msgspec.json.encode(whole(msgspec.json.decode(content)), order="deterministic")
     return hashlib.blake2b(same, digest_size=16).hexdigest()
 
 
 def whole(tree: Any) -> Any:
-    """The same tree, with 1 for 1.0."""
+    """Returns a JSON value with its integral floats converted to ints."""
     if isinstance(tree, float) and tree.is_integer():
         return int(tree)
     if isinstance(tree, list):

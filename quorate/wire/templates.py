@@ -1,4 +1,5 @@
-"""Templates: jobs, schedules and workflows that are defined once, with parameters, in versions."""
+"""Request and response types for templates: versioned, parameterised jobs, schedules and
+workflows."""
 
 from __future__ import annotations
 
@@ -31,15 +32,17 @@ KINDS = ("job", "schedule", "workflow")
 Definition = Annotated[
     dict[str, Any] | None,
     Meta(
-        description='What a request would say of it, with `{"$param": NAME}` where the value of a '
-        'parameter goes, and `{"$value": X}` for an X that only looks like one.'
+        description=(
+            'The request body to submit. `{"$param": NAME}` stands for the value of a '
+            'parameter, and `{"$value": X}` for the literal X.'
+        )
     ),
 ]
 LITERALLY = '{"$value": "..."} for what only looks like one'
 COMPARED_MAX = 10_000
-DECLARED = "declared-in:"  # begins the tag of what an application brings
+DECLARED = "declared-in:"  # The prefix of the tag for an application's declared version.
 Digest = Annotated[str, Meta(max_length=64)]
-Reason = Annotated[str, Meta(max_length=1_000, description="Why, for its history.")]
+Reason = Annotated[str, Meta(max_length=1_000, description="The reason, for the history.")]
 VersionTag = Annotated[
     Label,
     Meta(
@@ -85,7 +88,7 @@ def _is_sound(request: Any) -> Broken | None:
             at = "".join(f"/{step}" for step in (kind, *path))
             return at, f"there is no parameter {name!s:.100}: add it to `parameters`"
     if (place := in_text(getattr(request, kind))) is not None:
-        told = "a parameter stands for a whole value, never inside of a text: make the text one"
+        told = "a parameter stands for a whole value, never inside of a text: pass the whole text"
         return "".join(f"/{step}" for step in (kind, *place)), f"{told}, or write {LITERALLY}"
     return None
 
@@ -95,7 +98,7 @@ def kind_of(request: Any) -> str:
 
 
 class TemplateContent(Request):
-    """What a version is. Exactly one of `job`, `schedule` and `workflow`."""
+    """The content of a template version, with exactly one of `job`, `schedule` and `workflow`."""
 
     RULES: ClassVar[Rules] = Rules(exactly_one(*KINDS), Rule(_is_sound, silent))
     HAS_SLOW_RULES: ClassVar[bool] = True  # They visit every value of the definition.
@@ -108,9 +111,9 @@ class TemplateContent(Request):
 
 
 class TemplateRequest(TemplateContent):
-    """`draft`: it is kept, and the active version stays. `source`: an application that brings it at
-    every start. What it has brought last stands under a tag of this name, and changes nothing when
-    it comes again: so a rollback lasts."""
+    """Stores a template version. A `draft` is stored without being activated. `source` names an
+    application that declares the template at every start. Its last declaration gets that tag, and
+    repeating it changes nothing, so a rollback survives restarts."""
 
     reason: Reason = ""
     draft: bool = False
@@ -119,15 +122,15 @@ class TemplateRequest(TemplateContent):
 
 
 class CompareRequest(Request):
-    """By name the digest of the content that each shall have. `source`: compared is what this
-    application has brought last, else the active version."""
+    """Compares `digests` (template name -> content digest) with the active versions, or with the
+    versions that the application `source` last declared."""
 
     digests: Annotated[dict[Label, Digest], Meta(max_length=COMPARED_MAX)]
     source: Label | None = None
 
 
 class ActivateRequest(Request):
-    """`version`: a number or a tag."""
+    """Activates a version of a template. `version` is a number or a tag."""
 
     version: Version
     reason: Reason = ""
@@ -135,15 +138,19 @@ class ActivateRequest(Request):
     pending: Annotated[
         bool,
         Meta(
-            description="Waiting jobs and schedules that were made from other versions are made "
-            "anew from this one, with their parameters, ids and times. What runs is left alone."
+            description=(
+                "Rebuilds pending jobs and schedules of other versions from this version, "
+                "keeping their parameters, ids and times. Running jobs are not changed."
+            )
         ),
     ] = False
     replay_failed: Annotated[
         bool,
         Meta(
-            description="Jobs of other versions that have failed since this one was replaced are "
-            "run again, made from this one."
+            description=(
+                "Reruns, with this version, the jobs of other versions that failed since "
+                "this version was replaced."
+            )
         ),
     ] = False
 
@@ -153,14 +160,14 @@ class TagRequest(Request):
 
 
 class ShareRequest(Request):
-    """With `*` all tenants may use it."""
+    """The tenants that may use a template. `*` means all tenants."""
 
     tenants: Annotated[list[PrintableLabel], Meta(max_length=100)]
 
 
 class FillRequest(Request):
-    """Values for the parameters. `version`: a number or a tag; left out, the active one. `key`: the
-    `unique_key` of a job, the `key` of a workflow, the `id` of a schedule."""
+    """The values for a template's parameters. `version` is a number or a tag, by default the active
+    version. `key` becomes a job's `unique_key`, a workflow's `key` or a schedule's `id`."""
 
     RULES = Rules(not_both("run_at", "delay_seconds"))
 
@@ -175,7 +182,7 @@ class FillRequest(Request):
 
 
 class TemplateVersionView(Answer):
-    """`active_since` and `active_by` of the last time that it was made the active one."""
+    """One version in a template's history."""
 
     version: int
     digest: str = ""
@@ -193,9 +200,9 @@ class ActivationView(Answer):
 
 
 class TemplateView(Answer):
-    """`version` is the one that is shown: the active one, unless another is asked for. It is 0 as
-    long as there are drafts only. `shared_by`: the tenant whose it is, if that is another one, and
-    `default` for the operators."""
+    """One version of a template, by default the active one. `version` is 0 while there are only
+    drafts. For a template that another tenant shares, `shared_by` is that tenant, or `default` for
+    the operators."""
 
     name: str
     kind: Annotated[str, choice(*KINDS)] = "job"
@@ -212,7 +219,7 @@ class TemplateView(Answer):
 
 
 class LeftAlone(Answer):
-    """Something that stays as its version has made it."""
+    """A job, schedule or workflow that an activation did not update, and the reason."""
 
     kind: Annotated[str, choice(*KINDS)]
     id: str
@@ -220,10 +227,9 @@ class LeftAlone(Answer):
 
 
 class ActivatedTemplate(TemplateView):
-    """What an activation has changed. `jobs_running` are of other versions, and go on with them: a
-    later request takes along what has failed of them by then. `left` names some of the `left_count`
-    that keep their version. `more`: there are others to go through, by the same request with this
-    version in `if_version`."""
+    """The result of an activation. `jobs_running` still use other versions; a later request can
+    replay those that fail. `left` lists some of the `left_count` items that keep their version. If
+    `more` is true, repeat the request with this version as `if_version`."""
 
     jobs_changed: int = 0
     jobs_replayed: int = 0
@@ -235,7 +241,7 @@ class ActivatedTemplate(TemplateView):
 
 
 def with_more(before: ActivatedTemplate, part: ActivatedTemplate) -> ActivatedTemplate:
-    """What two requests have changed together."""
+    """Adds up the counts of two consecutive activation responses."""
     return replace(
         part,
         jobs_changed=before.jobs_changed + part.jobs_changed,
@@ -245,15 +251,15 @@ def with_more(before: ActivatedTemplate, part: ActivatedTemplate) -> ActivatedTe
 
 
 class TemplateHistory(Answer):
-    """The newest first."""
+    """A template's versions and activations, newest first."""
 
     versions: list[TemplateVersionView] = []
     activations: list[ActivationView] = []
 
 
 def version_before(history: TemplateHistory) -> int:
-    """The one to go back to; 0: there is none. Who has gone back from 3 to 2 comes to 1 next, and
-    not to 3 again."""
+    """Returns the version to roll back to, or 0 if there is none. After a rollback from 3 to 2,
+    that is 1 and not 3."""
     kept = {each.version for each in history.versions}
     way: list[int] = []
     for each in reversed(history.activations):
@@ -264,8 +270,8 @@ def version_before(history: TemplateHistory) -> int:
 
 
 class TemplateDiff(Answer):
-    """From one version to another. `after` is 0 for content that no version has yet, `before` where
-    none is active. `active_version` is what `if_version` takes."""
+    """The differences between two versions. `after` is 0 for unsaved content, and `before` is 0 if
+    no version is active. Pass `active_version` as `if_version` to detect concurrent changes."""
 
     name: str
     before: int = 0
@@ -275,14 +281,15 @@ class TemplateDiff(Answer):
 
 
 class ComparedTemplates(Answer):
-    """`differ`: they are not stored like this. `others`: they are stored, and were not named."""
+    """The result of a comparison. `differ` lists the templates that are missing or different, and
+    `others` the stored templates that the request did not name."""
 
     differ: list[str] = []
     others: list[str] = []
 
 
 class FilledAnswer(Answer):
-    """What a template makes of the values: the request that would be sent."""
+    """A template with its parameters filled in: the request that would be submitted."""
 
     kind: Annotated[str, choice(*KINDS)]
     version: int = 0

@@ -1,4 +1,4 @@
-"""Tenants: how much each may have, and what it uses of that."""
+"""Request and response types for tenants: quotas, usage and encryption."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ from msgspec import Meta, Struct
 from .base import Answer, Request
 from .parsing.limits import COUNT_MAX
 
-SUBMISSIONS_MAX = 1_000  # requests of a key a minute, unless a tenant's quota says otherwise
+SUBMISSIONS_MAX = 1_000  # The default quota, in requests per key and minute.
 
 Quota = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
 class Quotas(Struct, frozen=True, kw_only=True):
-    """null: as much as it likes. `jobs`: pending in all its queues; `running`: at a time, others
-    wait. `submissions_per_minute`: requests of each key, a batch is one; `bytes_per_minute`: of all
-    its submissions. `weight`: how much it gets of workers that tenants share, beside others."""
+    """A tenant's quotas, where null means unlimited. `jobs` limits its pending jobs and `running`
+    its concurrent ones. `submissions_per_minute` limits the requests of each key, with a batch
+    counting once. `bytes_per_minute` covers all its submissions. `weight` is its relative share of
+    shared workers."""
 
     jobs: Quota | None = None
     running: Quota | None = None
@@ -28,8 +29,8 @@ class Quotas(Struct, frozen=True, kw_only=True):
 
 
 class TenantView(Answer):
-    """`pending`, `running` and `scheduled`: how much of its quotas it uses. `encrypted`: whether
-    what its jobs are given and return is encrypted."""
+    """A tenant, with its usage in `pending`, `running` and `scheduled`. `encrypted` says whether
+    its payloads and outputs are encrypted."""
 
     name: str
     quotas: Quotas
@@ -40,14 +41,14 @@ class TenantView(Answer):
 
 
 class EncryptionRequest(Request):
-    """false: what is new stays plain. What is encrypted can still be read."""
+    """Enables or disables encryption of new data. Data that is already encrypted stays readable."""
 
     enabled: bool = True
 
 
 class EncryptionAnswer(Answer):
-    """`left_plain`: for `default`, queues that seem to belong to it, but have a dot in their names,
-    and so are encrypted with what stands before that."""
+    """A tenant's encryption setting. For `default`, `left_plain` lists queues that it does not
+    cover, because a dot in their names assigns them to the tenant named before the dot."""
 
     name: str
     enabled: bool

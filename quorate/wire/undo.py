@@ -1,4 +1,4 @@
-"""What was done to many things, and can be taken back for an hour."""
+"""Request and response types for reverting a bulk operation within an hour."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ UndoId = Annotated[str, Meta(pattern="^[0-9]{1,16}$")]
 
 
 class UndoableView(Answer):
-    """`jobs` were concerned, `undone` of them are as before. There was no room to keep `lost`, and
-    `left` will stay as they are: another undo says why."""
+    """A bulk operation that can be reverted. It affected `jobs` jobs, of which `undone` are
+    restored. There was no room to save `lost` jobs. `left` jobs will not be restored, and running
+    the undo again gives the reasons."""
 
     id: str
     at: Time | None = None
@@ -27,17 +28,17 @@ class UndoableView(Answer):
 
 
 class TakeBackRequest(Request):
-    """With `dry_run` nothing is done. The answer says how many could be as before at most, in
-    `left_count` for how many there was no room, and in `left` which of the first 2,000 would stay
-    as they are."""
+    """Reverts a bulk operation. With `dry_run`, nothing changes: the response gives the most jobs
+    that could be restored, in `left_count` how many were not saved, and in `left` which of the
+    first 2,000 would be skipped."""
 
     dry_run: bool = False
 
 
 class TakeBackAnswer(Answer):
-    """`undone`: so many are as they were before, by this request and earlier ones. `left` names
-    those that somebody has touched since, and what followed and has begun; `left_count` of them, of
-    which the first thousand are named. `more`: this was a part, send the request again."""
+    """The result of an undo. `undone` counts the jobs restored so far. `left_count` counts those
+    skipped because they changed since, or are follow-up work that has started, and `left` lists the
+    first 1,000. If `more` is true, send the request again."""
 
     undone: int = 0
     left_count: int = 0

@@ -1,4 +1,4 @@
-"""Workers: how they are shown, how those that poll get their jobs, and what all report of them."""
+"""Request and response types for workers: their views, HTTP polling and reports about attempts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ POLL_SECONDS_MAX = 60.0
 HELD_MAX = 20_000  # twice the slots that a worker may have
 BUILT_IN_TASKS = frozenset(
     ("simulate", "command", "http", "container", "kubernetes", "ray", "dask")
-)  # which every worker offers, whatever its code
+)  # Every worker offers these tasks.
 
 
 class WorkerRequest(Request, kw_only=True):
-    """A worker that polls."""
+    """Registers a worker that polls over HTTP."""
 
     name: Annotated[str, Meta(max_length=LABEL_CHARACTERS_MAX)] = ""
     slots: Annotated[int, Meta(ge=1, le=10_000)] = 1
@@ -27,11 +27,11 @@ class WorkerRequest(Request, kw_only=True):
     )
     tasks: Annotated[
         list[Label],
-        Meta(min_length=1, max_length=10_000, description="Only jobs of these names come."),
+        Meta(min_length=1, max_length=10_000, description="The tasks that the worker can run."),
     ]
     labels: Annotated[
         dict[str, str],
-        Meta(max_length=1_000, description='One like `resource.gpu: "2"` is a resource of jobs.'),
+        Meta(max_length=1_000, description='A label like `resource.gpu: "2"` offers a resource.'),
     ] = {}
 
 
@@ -48,14 +48,14 @@ class HeldAttempt(Request, gc=False):
 
 
 class HeartbeatRequest(Request):
-    """The attempts that the worker is at; the answer names those it shall stop."""
+    """A heartbeat with the worker's running attempts. The response lists those to stop."""
 
     running: Annotated[list[HeldAttempt], Meta(max_length=HELD_MAX)] = []
     over: Annotated[
         list[HeldAttempt],
         Meta(
             max_length=HELD_MAX,
-            description="Those of `running` whose time is over and that go on all the same.",
+            description="The attempts in `running` that have timed out but still run.",
         ),
     ] = []
     blocked_seconds: (
@@ -63,8 +63,10 @@ class HeartbeatRequest(Request):
             float,
             Meta(
                 ge=0,
-                description="Said for a worker whose interpreter has answered nobody for so long: "
-                "it lives, and nothing else is said of its jobs.",
+                description=(
+                    "How long the worker's interpreter has been blocked. Such a heartbeat "
+                    "shows that the worker is alive, and says nothing about its jobs."
+                ),
             ),
         ]
         | None
@@ -90,13 +92,16 @@ class WorkerView(Answer):
     protocol: str = ""
     blocked_seconds: Annotated[
         float | None,
-        Meta(description="So long a task has held up the worker's interpreter; null: none does."),
+        Meta(
+            description="How long a task has blocked the worker's interpreter; null: not blocked."
+        ),
     ] = None
     overrunning_jobs: Annotated[
-        list[str], Meta(description="Jobs that go on there after their time, and cannot be ended.")
+        list[str], Meta(description="Jobs that have timed out but cannot be stopped.")
     ] = []
     without_key: Annotated[
-        bool, Meta(description="Keys are asked for, and it shows none: it ends with the grace.")
+        bool,
+        Meta(description="The worker has no API key, and loses access after the grace period."),
     ] = False
 
 
@@ -104,7 +109,7 @@ class WorkersAnswer(Page[WorkerView]): ...
 
 
 class ReleaseView(Answer):
-    """`waiting`: jobs that are due and ask for this release."""
+    """The workers of one release of the user's code. `waiting` counts due jobs that require it."""
 
     COMPONENT: ClassVar[str] = "ReleaseAnswer"
 
@@ -158,10 +163,10 @@ class AttemptAnswer(Answer):
 
 
 class HeartbeatAnswer(Answer, omit_defaults=True):
-    """`cancel`: stop these, no result is wanted. `stop`: stop these and say how they ended.
-    `tell_again`: this leader has heard nothing yet of what running jobs have shown. `woken`: others
-    have ended something that these wait for. `may_finish`: the calls in `stop` that have an undo.
-    Tell them to stop, but do not interrupt them."""
+    """Instructions for a polling worker. Stop the attempts in `cancel` without reporting. Stop
+    those in `stop` and report how they ended; notify but do not interrupt those also in
+    `may_finish`, which have an undo. `tell_again` asks the worker to resend the live output of its
+    running jobs to a new leader. `woken` lists the attempts for which a wait has ended."""
 
     cancel: list[AttemptAnswer]
     stop: list[AttemptAnswer]
@@ -172,8 +177,8 @@ class HeartbeatAnswer(Answer, omit_defaults=True):
 
 
 class OutputLimitAnswer(Answer):
-    """`bytes`: a larger output should go to a store, and the job return where it is. `mark`: see
-    `StoreView`."""
+    """The output size limit. An output above `bytes` should go to the external store, and the job
+    should return a reference. For `mark`, see `StoreView`."""
 
     bytes: int
     mark: str = ""
@@ -190,9 +195,11 @@ LOG = Meta(description="Lines of the job's log; the last 16,384 characters are k
 OwnAttempt = Annotated[
     AttemptNumber | None,
     Meta(
-        description="May be left out by the worker that holds the job: by one that says its "
-        "worker_id, or if every earlier attempt has been reported on. But a report without it that "
-        "is repeated may meet the next attempt."
+        description=(
+            "The worker that holds the job may omit this if it sends worker_id, or if every "
+            "earlier attempt has been reported. Without it, a repeated report may apply to "
+            "the next attempt."
+        )
     ),
 ]
 
@@ -203,8 +210,7 @@ class EndRequest(Request, kw_only=True):
         | None
     ) = None
     memory_bytes: (
-        Annotated[int, Meta(ge=0, le=1 << 50, description="The most that it held at a time.")]
-        | None
+        Annotated[int, Meta(ge=0, le=1 << 50, description="The attempt's peak memory.")] | None
     ) = None
     slotless_seconds: (
         Annotated[
@@ -212,8 +218,10 @@ class EndRequest(Request, kw_only=True):
             Meta(
                 ge=0,
                 le=1e9,
-                description="So long it took no slot, as it waited for other jobs or shared a call "
-                "with them: it does not pay for that.",
+                description=(
+                    "The time that the attempt used no slot, because it waited for other "
+                    "jobs or shared a batched call. This time is not billed."
+                ),
             ),
         ]
         | None
@@ -224,8 +232,10 @@ class EndRequest(Request, kw_only=True):
             Meta(
                 ge=0,
                 le=1e9,
-                description="So long it took in all, if it shared a call: what lies between that "
-                "and the time that the cluster counts is not paid for either.",
+                description=(
+                    "For a batched call, the attempt's total time on the worker. Any further "
+                    "time that the cluster measures is not billed."
+                ),
             ),
         ]
         | None
@@ -234,7 +244,7 @@ class EndRequest(Request, kw_only=True):
 
 class CompleteRequest(EndRequest):
     attempt: OwnAttempt = None
-    status: Annotated[Literal["success"], Meta(description="May be said, and changes nothing.")] = (
+    status: Annotated[Literal["success"], Meta(description="Optional, and has no effect.")] = (
         "success"
     )
     output: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
@@ -250,14 +260,12 @@ class FailRequest(EndRequest):
     worker_id: str | None = None
     log: Annotated[str | None, LOG] = None
     retry_after_seconds: (
-        Annotated[float, Meta(ge=0, le=86_400, description="In place of the job's own backoff.")]
-        | None
+        Annotated[float, Meta(ge=0, le=86_400, description="Overrides the job's backoff.")] | None
     ) = None
     postpones: Annotated[
         bool,
         Meta(
-            description="It is too early for the job: it runs again after `retry_after_seconds`, "
-            "and no retry is consumed."
+            description="Runs the job again after `retry_after_seconds`, without using up a retry."
         ),
     ] = False
 
@@ -273,24 +281,28 @@ class LogRequest(Request):
     attempt: OwnAttempt = None
     worker_id: str | None = None
     is_all: Annotated[
-        bool, Meta(description="All that the attempt has said so far, in place of earlier lines.")
+        bool, Meta(description="The text is the attempt's whole log, and replaces earlier lines.")
     ] = False
 
 
 class PiecesRequest(Request):
-    """Parts of its result that a job gives to its readers before it ends."""
+    """Stream chunks that a running job sends to its readers."""
 
     pieces: Annotated[list[Raw], Meta(max_length=10_000, description="Any JSON values.")] = []
     number: Annotated[
-        int, Meta(ge=1, le=1 << 40, description="Of the first piece, in this attempt, from 1 on.")
+        int, Meta(ge=1, le=1 << 40, description="The first chunk's number in this attempt, from 1.")
     ] = 1
     oldest: Annotated[
         int,
-        Meta(ge=0, le=1 << 40, description="Of the oldest piece that the worker could say again."),
+        Meta(
+            ge=0,
+            le=1 << 40,
+            description="The number of the oldest chunk that the worker can resend.",
+        ),
     ] = 0
     step: Annotated[Raw | UnsetType, Meta(description="The name of the step that sends.")] = UNSET
     restarts: Annotated[
-        bool, Meta(description="The step begins again: what it has sent is void. Takes a number.")
+        bool, Meta(description="The step restarts, which voids its earlier chunks. Takes a number.")
     ] = False
     is_last: Annotated[bool, Meta(description="The attempt sends no more.")] = False
     attempt: OwnAttempt = None
@@ -298,7 +310,7 @@ class PiecesRequest(Request):
 
 
 class PiecesAnswer(Answer):
-    """`next`: from which piece on the cluster needs them, said again if that is an earlier one."""
+    """`next` is the number of the next chunk that the cluster needs. Resend from there."""
 
     next: int
 
@@ -316,7 +328,7 @@ class ReleaseRequest(EndRequest):
 
 
 class UsedRequest(Request):
-    """`used`: as `costs` of a submission, which it replaces."""
+    """Reports a job's actual rate limit usage. `used` replaces the `costs` of its submission."""
 
     used: Annotated[Costs, Meta(min_length=1)]
     attempt: OwnAttempt = None
@@ -324,10 +336,9 @@ class UsedRequest(Request):
 
 
 class WaitsRequest(Request):
-    """What it waits for without a time limit: the id of another job or of a workflow, or the name
-    of a lock; again with `is_over` when it does no more. `lock_owners`: as whom (`job 17 at ...`)
-    it took locks that it gives back only after this wait. `keeps_slot`: nobody else gets its slot
-    meanwhile."""
+    """Reports, for deadlock detection, that a job waits without a timeout for a job, a workflow or
+    a lock. Send it again with `is_over` when the wait ends. `lock_owners` are the owner names of
+    the locks that the job holds during the wait. `keeps_slot` is true if it also holds its slot."""
 
     job_id: str | None = None
     lock: Label | None = None

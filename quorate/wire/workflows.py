@@ -1,4 +1,4 @@
-"""Workflows: graphs of jobs, and what has become of their steps."""
+"""Request and response types for workflows, which are DAGs of jobs."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ StepId = Annotated[
     ),
 ]  # fmt: skip
 Positive = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
-# Larger ones are not the same number everywhere.
+# Larger integers lose precision in some JSON decoders.
 Whole = Annotated[int, Meta(ge=-(1 << 53), le=1 << 53)]
 
 
@@ -57,30 +57,33 @@ Pointer = Annotated[str, Meta(max_length=1_000, pattern=r"^(/|$(?!\n))")]
 
 
 class WhenRequest(Request):
-    """What a step must have returned. Only two numbers, or two texts, are less or greater than each
-    other."""
+    """A condition on a step's output. Ordering comparisons apply only to two numbers or two
+    strings."""
 
     op: Comparison
     value: Annotated[str, Meta(max_length=1_000)] | Whole | float | bool | None
     pointer: Annotated[
         Pointer,
         Meta(
-            description="Where in the output, such as /total (RFC 6901); left out: all of it. What "
-            "is not there is null.",
+            description=(
+                "A JSON pointer into the output, such as /total. Default: the whole output. "
+                "A missing value counts as null."
+            ),
         ),
     ] = ""
 
 
 class AfterRequest(Request):
-    """`on`: success, failure (also cancelled) or ended (in any way, also skipped). `at_least`: so
-    many items of that step have completed; the others may go on. `when`: only if it returned such a
-    thing."""
+    """A dependency on another step. `on` is success, failure (including cancellation) or ended (any
+    outcome, including skipped). `at_least` is satisfied once that many of the step's items have
+    completed. `when` adds a condition on the step's output."""
 
     RULES = Rules(
         not_both(
             "when",
             "at_least",
-            "these items count before the step has an output: leave one of the two out",
+            "`at_least` is met before the step has an output for `when` to test: leave "
+            "one of the two out",
         ),
     )
 
@@ -91,7 +94,7 @@ class AfterRequest(Request):
 
 
 class WaitForRequest(Request):
-    """One of `event`, `seconds` and `until`."""
+    """What a waiting step waits for: exactly one of `event`, `seconds` and `until`."""
 
     RULES = Rules(
         exactly_one(
@@ -109,7 +112,7 @@ class WaitForRequest(Request):
     ] = None
     consume: Annotated[
         bool,
-        Meta(description="The event is used up: who waits for that name later needs another one."),
+        Meta(description="Consumes the event, so that later waits need a new one."),
     ] = False
     seconds: Annotated[Seconds | None, Meta(description="It completes so much later.")] = None
     until: Annotated[Instant | None, Meta(description="It completes at this moment.")] = None
@@ -119,8 +122,8 @@ OwnPriority = Annotated[Priority | None, Meta(description="Left out: that of the
 
 
 class UndoRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A job of the workflow, as a step is. Its payload is an object, to which the field `job` is
-    added: how the step ended, or its item."""
+    """The compensation job of a step. Its payload is an object, to which the cluster adds the field
+    `job` with the outcome of the step or its item."""
 
     priority: OwnPriority = None  # type: ignore[assignment]
 
@@ -137,10 +140,11 @@ NO_JOB = {
 
 
 class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A job that is submitted when its turn comes. In its payload, `{"$output": "a"}` stands for
-    what step `a` returned, `{"$outcome": "a"}` for how it ended, and `{"$item": true}` for the item
-    with `each`. Left out, the payload is the item, what the steps in `after` returned, or, after a
-    failure or any end, `{"job": ...}` with how they ended."""
+    """A workflow step: a job that is submitted once its dependencies are met. In its payload,
+    `{"$output": "a"}` stands for the output of step `a`, `{"$outcome": "a"}` for its outcome, and
+    `{"$item": true}` for the current item of `each`. The default payload is the item, or the
+    outputs of the steps in `after`. After a dependency on a failure or any end, it is `{"job":
+    ...}` with their outcomes."""
 
     RULES = Rules(
         Rule(_waits_as_a_job, lambda kind: NO_JOB),
@@ -171,7 +175,7 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         ),
     ] = UNSET
     max_parallel: Annotated[
-        Positive | None, Meta(description="So many items run at a time; at most 10,000.")
+        Positive | None, Meta(description="The most items that run at once; up to 10,000.")
     ] = None
     undo: Annotated[
         UndoRequest | None,
@@ -184,21 +188,23 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
             Meta(
                 min_length=1,
                 max_length=STEPS_MAX,
-                description="In place of a job: steps of its own. Those that wait for nobody get "
-                "`payload`, and what the last of them return is what this step returns. They are "
-                "known as `load.a`.",
+                description=(
+                    "A nested workflow to run instead of a job. Its first steps get "
+                    "`payload`, and its last steps provide this step's output. Its steps "
+                    "have ids such as `load.a`."
+                ),
             ),
         ]
         | None
     ) = None
     wait_for: Annotated[
-        WaitForRequest | None, Meta(description="In place of a job: an event or a time.")
+        WaitForRequest | None, Meta(description="An event or a time to wait for instead of a job.")
     ] = None
 
 
 class WorkflowRequest(Request):
-    """`key`: a second workflow with it is not made; the answer is the first. It stays taken for
-    `key_ttl_seconds` after the end of that one."""
+    """Submits a workflow. If another workflow holds `key`, that one is returned instead. A key is
+    held until `key_ttl_seconds` after its workflow ends."""
 
     RULES = Rules(needs("key_ttl_seconds", "key", "this needs a key"))
 
@@ -208,18 +214,18 @@ class WorkflowRequest(Request):
     key_ttl_seconds: Annotated[Seconds | None, Meta(description="Left out: a day.")] = None
     priority: Annotated[
         Priority | UnsetType,
-        Meta(description="Of steps and undos that have none. Left out: as their tasks declare."),
+        Meta(description="The default for steps and undos. If omitted, their tasks decide."),
     ] = UNSET
     keys: Annotated[Keys | None, Meta(description="Every step and undo has these, too.")] = None
     timeout_seconds: Annotated[
         Seconds | None,
-        Meta(description="What still runs or waits then has failed. Each retry has it anew."),
+        Meta(description="Unfinished steps fail after this time. A retry restarts the timeout."),
     ] = None
     traceparent: Traceparent | None = None
 
 
 class WorkflowRetryRequest(Request):
-    """`failed_only` false: every step runs again."""
+    """Retries a workflow. If `failed_only` is false, every step runs again."""
 
     failed_only: bool = True
 
@@ -228,7 +234,7 @@ class WorkflowRetryRequest(Request):
 
 
 class Condition(Answer):
-    """What a step must have returned, at a place in its output such as /total."""
+    """A condition on a step's output, at a JSON pointer such as /total."""
 
     COMPONENT: ClassVar[str] = "WhenAnswer"
 
@@ -241,7 +247,7 @@ class Condition(Answer):
 
 
 class EdgeView(Answer):
-    """A step that another waits for."""
+    """A step's dependency on another step."""
 
     COMPONENT: ClassVar[str] = "AfterAnswer"
 
@@ -252,7 +258,7 @@ class EdgeView(Answer):
 
 
 class ItemCounts(Answer):
-    """Items. `running` ones have a job, which may still wait for a worker."""
+    """The item counts of a step with `each`. `running` includes jobs that wait for a worker."""
 
     COMPONENT: ClassVar[str] = "CountsAnswer"
 
@@ -278,9 +284,9 @@ class UndoView(Answer):
 
 
 class StepView(Answer):
-    """`needed`: how many of `after` are enough. `reason` says why a step ended so, or of a running
-    one what its job waits for. `counts` and the first ten `errors` are those of a
-    step with `each`; its jobs have the tag `workflow:ID/STEP`."""
+    """A workflow step. `needed` is how many dependencies in `after` must be met. `reason` explains
+    the outcome, or what a running step's job waits for. A step with `each` has `counts` and its
+    first ten `errors`, and its jobs have the tag `workflow:ID/STEP`."""
 
     id: str
     name: str = ""
@@ -313,14 +319,14 @@ class _Workflow(Answer):
 
 
 class WorkflowSummary(_Workflow):
-    """`steps`: how many are in each status. `undoing`: a step failed, and what completed before is
-    undone."""
+    """A workflow in a list. `steps` counts its steps by status. The status `undoing` means that a
+    step failed and compensations are running."""
 
     steps: dict[str, int] = {}
 
 
 class WorkflowView(_Workflow):
-    """The steps stand in an order in which they may run."""
+    """A workflow, with its steps in topological order."""
 
     steps: list[StepView] = []
 
@@ -331,11 +337,11 @@ class WorkflowView(_Workflow):
 
     @property
     def is_forgotten(self) -> bool:
-        """Whether only its key is still known, and what it returned."""
+        """Whether the cluster has only the workflow's key and result left."""
         return self.finished and self.created_at is None
 
     def step(self, step_id: str) -> StepView:
-        """KeyError for an unknown one."""
+        """Returns the step with this id. Raises KeyError if there is none."""
         for step in self.steps:
             if step.id == step_id:
                 return step

@@ -52,4 +52,4 @@ async def test_a_trail_is_kept_in_a_file_and_checked_by_who_sees_all_of_it(
             missing = f"entries {gone + 1} to {gone + 1} are missing"
             assert told["faults"] == ([missing] if gone < len(whole) - 1 else [])
         code, told = await cli("red", "verify", str(tmp_path / "red.jsonl"))
-        assert (code, "an admin of the cluster can check" in str(told["faults"])) == (1, True)
+        assert (code, "use a key of an admin of the cluster" in str(told["faults"])) == (1, True)

@@ -243,7 +243,7 @@ def test_a_refusal_names_the_field() -> None:
 @pytest.mark.parametrize(("status", "code"), [(404, "not_found"), (405, "method_not_allowed")])
 def test_a_node_that_does_not_know_the_request_is_to_be_upgraded(status: int, code: str) -> None:
     error = error_from_problem(status, {"code": code, "detail": "no resource has this path"})
-    assert "of a release without this: upgrade it (no resource has this path)" in str(error)
+    assert "lacks this feature: upgrade it (no resource has this path)" in str(error)
     assert error.code == code
     problem = {"code": code, "instance": "/v1/v1/stats"}
     assert "ends before /v1: leave that out" in str(error_from_problem(status, problem))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorate import Context, NotFound, Scheduler, Worker
-from quorate.clients.resources.events import _Told
+from quorate.clients.resources.events import _Deduplicator
 from quorate.testing import local_node
 from quorate.wire.parsing.growing import added
 
@@ -46,7 +46,7 @@ async def test_lines_and_progress_come_while_the_job_runs() -> None:
 
 
 def test_a_new_connection_repeats_nothing() -> None:
-    told = _Told()
+    told = _Deduplicator()
 
     def read(text: str) -> str | None:
         event = told.read("log", b'{"attempt":1,"text":"%b"}' % text.encode())

@@ -105,7 +105,7 @@ def test_what_has_no_json_form_is_refused() -> None:
     for value in (object(), {1: [object()]}, Ratio("nan"), [None, Ratio("inf")]):
         with pytest.raises(PayloadInvalid, match="no JSON form"):
             payloads.encode(value)
-    with pytest.raises(PayloadInvalid, match="a generator has not run yet"):
+    with pytest.raises(PayloadInvalid, match="a generator cannot be written as JSON"):
         payloads.encode(n for n in "ab")
     with pytest.raises(PayloadInvalid, match="SecretStr"):  # its text is nothing but stars
         payloads.encode({"password": pydantic.SecretStr("secret")})

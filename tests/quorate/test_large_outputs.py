@@ -449,7 +449,7 @@ async def test_without_the_option_all_is_as_it_was(
         ("/shared/outputs", "need an address such as s3://bucket/outputs"),
         ("file://shared/outputs", "need an address such as"),
         ("nonsense://a:secret@b", r"cannot go to nonsense://b \(Protocol not known: nonsense"),
-        ("https://example.org/outputs", "nothing can be written there"),
+        ("https://example.org/outputs", "HTTP addresses are read-only"),
     ],
 )
 def test_an_address_that_cannot_work_is_told_at_once(address: str, told: str) -> None:

@@ -52,7 +52,7 @@ def test_what_the_cluster_starts_by_itself_outlives_releases() -> None:
     assert undo.requires is None
     app.every(60, payload="ann")(pay)
     assert schedule_fields(app.schedules.pop().options)["requires"] == {"zone": "eu"}
-    with pytest.raises(TaskDefinitionError, match="outlives releases"):
+    with pytest.raises(TaskDefinitionError, match="outlive releases"):
         app.every(60, payload="ann", release="4f2c")(pay)
 
 
@@ -67,8 +67,9 @@ def test_a_platform_may_say_it_and_nobody_may(
     with caplog.at_level(logging.WARNING, "quorate"):
         assert [pay.job("ann").requires for _ in range(2)] == [{"zone": "eu"}] * 2
     assert [*map(logging.LogRecord.getMessage, caplog.records)] == [
-        "task pay wants workers of the same release, but this process knows none and takes any: "
-        "set QUORATE_RELEASE for it, and for workers"
+        "task pay wants workers of the same release, but this process has no release, "
+        "so any worker may run it: "
+        "set QUORATE_RELEASE for this process and for the workers"
     ]
     assert Worker(app).labels == {}
 

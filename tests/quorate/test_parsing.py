@@ -73,8 +73,8 @@ def test_a_time_may_name_its_zone(text: str, utc: str) -> None:
     ("text", "reason"),
     [
         ("2027-03-28T03:00:00+01:00[Europe/Berlin]", r"04:00:00\+02:00 in Europe/Berlin"),
-        ("2027-03-28T02:30:00[Europe/Berlin]", "left out or comes twice"),
-        ("2027-10-31T02:30:00[Europe/Berlin]", "left out or comes twice"),
+        ("2027-03-28T02:30:00[Europe/Berlin]", "skipped or comes twice"),
+        ("2027-10-31T02:30:00[Europe/Berlin]", "skipped or comes twice"),
         ("2027-01-01T00:00:00Z[Mars/Base]", "no time zone 'Mars/Base'"),
         ("2027-01-01T00:00:00Z[../../etc]", "no time zone"),
         ("2027-01-01T00:00:00", "needs a zone"),
@@ -129,5 +129,5 @@ def test_an_old_code_page_is_named_with_the_place() -> None:
         decode_text(raw, "unicode_escape")
     with pytest.raises(ValueError, match="cut off within a character"):
         decode_text("für".encode()[:2])
-    with pytest.raises(ValueError, match="no whole UTF-16-LE"):
+    with pytest.raises(ValueError, match="not valid UTF-16-LE"):
         decode_text(TEXT.encode("utf-16")[:-1])

@@ -55,4 +55,4 @@ def test_every_noun_says_that_its_name_is_missing(
 ) -> None:
     assert run(["--nodes", url, *command.split(), ""]) in (1, 2)
     told = capsys.readouterr().err
-    assert "is meant: an empty text was given" in told
+    assert "is meant: the name or id is empty" in told

@@ -46,7 +46,11 @@ async def test_a_second_event_of_a_task_needs_an_id(capsys: pytest.CaptureFixtur
             assert '"event":"payment:*"' in await cli("on", "payment:*", "book")
         assert "its own --id" in await cli("on", "refund:*", "book")
         assert '"event":"refund:*"' in await cli("on", "refund:*", "book", "--id", "refunds")
-        for job, told in (("[1]", "an object"), ('{"payload": 1}', "give it none"), ("{", "JSON")):
+        for job, told in (
+            ("[1]", "an object"),
+            ('{"payload": 1}', "give neither a payload"),
+            ("{", "JSON"),
+        ):
             assert told in await cli("on", "payment:*", "book", "--job", job)
         assert "star behind it" in await cli("on", "*.paid", "other")
         assert len((await cli("rules")).splitlines()) == 2

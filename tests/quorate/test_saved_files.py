@@ -218,7 +218,7 @@ def test_addresses_in_a_variable_may_be_quoted(monkeypatch: pytest.MonkeyPatch) 
 )
 def test_what_is_no_address_is_refused_before_it_is_asked(nodes: str) -> None:
     """Workers would try it for ever."""
-    with pytest.raises(ValueError, match="is no address of a node: write one like http"):
+    with pytest.raises(ValueError, match="is not a valid node address: write it like http"):
         node_list(f"http://n0:8000,{nodes}")
 
 

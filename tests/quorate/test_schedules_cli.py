@@ -138,7 +138,7 @@ async def test_files_are_applied(fake: FakeCluster, cli: Cli, tmp_path: Path, ki
         (("create", "t"), "exactly one of --cron, --every and --at"),
         (("create", "t", "--cron", "@daily", "--every", "5"), "exactly one"),
         (("create", "t", "--every", "soon"), "duration"),
-        (("create", "t", "--cron", "@daily", "--window", "22:00"), "no window"),
+        (("create", "t", "--cron", "@daily", "--window", "22:00"), "not a valid window"),
         (("create", "t", "--cron", "@daily", "--overlap", "perhaps"), "invalid choice"),
         (("create", "t", "--cron", "@daily", "--payload", "{"), "is not JSON"),
         (("apply", "--cron", "@daily"), "name the schedule and its task"),

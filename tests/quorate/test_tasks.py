@@ -43,7 +43,7 @@ def scheduler() -> Scheduler:
 
 @pytest.mark.parametrize("value", [float("nan"), [1.5, float("inf")], {"a": [(None, -math.inf)]}])
 def test_a_float_that_json_does_not_know_is_refused(value: object) -> None:
-    with pytest.raises(PayloadInvalid, match="is no number in JSON"):
+    with pytest.raises(PayloadInvalid, match="JSON cannot represent the number"):
         job_request("task", value, {})
     assert payloads.encode([None, 1.5, 0xCB7FF0]) == b"[null,1.5,13336560]"
     assert payloads.encode([None, msgspec.Raw(b'{"a":null}')]) == b'[null,{"a":null}]'

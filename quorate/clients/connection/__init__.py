@@ -1,1 +1,5 @@
-"""How requests reach the cluster: where its nodes are, who asks, and how long one tries."""
+"""The parts below `Transport`: node addresses, credentials, connections and retry times.
+
+`Addresses` chooses a node. `Line` holds the connections of an event loop, and `Sockets` those of
+blocking calls. `blocking` explains how both kinds of client share one implementation.
+"""

@@ -1,8 +1,8 @@
-"""Where the nodes are: those of the configuration, and the members that the cluster names.
+"""The node addresses that a client knows: configured ones and discovered members.
 
-Machines are replaced while clients and workers run. What was configured stays a fallback for ever;
-what the cluster names is used once it has answered from here, and forgotten with its member. Does
-no input or output, and takes the time from whoever calls.
+Machines are replaced while clients and workers run. Configured addresses always remain as a
+fallback. A discovered address is used once it has responded, and is forgotten when its member
+leaves. This module does no I/O, and callers pass in the time.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from functools import wraps
 from typing import Concatenate, ParamSpec, TypeVar
 from urllib.parse import urlsplit
 
-# A node that gave no answer is gone back to later, each time after twice as long.
+# A node that did not respond is avoided for this long. The time doubles with each failure.
 AVOID_SECONDS = 10.0
 AVOID_MAX_SECONDS = 600.0
-TROUBLE_SECONDS = 30.0  # nodes left within this time are tried again in turns
+TROUBLE_SECONDS = 30.0  # Nodes that failed within this time are retried round-robin.
 MEMBERS_MAX = 64  # as many as a cluster can have
 
 
-_STRAY = re.compile(r"[\s;,\"'<>?#]|(?<!:)//")  # in an address that is several, or half a sentence
+_STRAY = re.compile(r"[\s;,\"'<>?#]|(?<!:)//")  # Signs of a list or of prose instead of one URL.
 
 
 def is_url(text: str) -> bool:
-    """Whether a node can be asked there. What cannot be would be tried again and again."""
+    """Returns whether `text` is a usable node URL. An unusable one would be retried in vain."""
     try:
         parts = urlsplit(text)
         has_place = parts.hostname and parts.port != 0
-    except ValueError:  # a port that is none
+    except ValueError:  # The port is invalid.
         return False
     is_known = parts.scheme in ("http", "https", "ws", "wss", "tcp")  # all are asked over HTTP
     return bool(has_place and is_known and not _STRAY.search(text))
@@ -41,10 +41,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def _alone(
+def _synchronized(
     method: Callable[Concatenate[Addresses, P], R],
 ) -> Callable[Concatenate[Addresses, P], R]:
-    """One thread at a time: the threads of a program may share a client."""
+    """Decorates a method to hold the lock, because threads may share a client."""
 
     @wraps(method)
     def locked(self: Addresses, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -55,22 +55,22 @@ def _alone(
 
 
 class Addresses:
-    """The base URLs that one client or worker knows. For any thread."""
+    """The base URLs that one client or worker knows. This class is thread-safe."""
 
     def __init__(self, configured: Sequence[str]) -> None:
         self._lock = threading.RLock()
-        self.nodes = list(configured)  # what requests may go to; others may add to it
+        self.nodes = list(configured)  # The usable URLs. Other code may append to this list.
         self._configured = frozenset(configured)
-        self._named: dict[str, str] = {}  # member id -> base URL, as the cluster told last
-        self._avoided: dict[str, tuple[float, float]] = {}  # until when, for how long
+        self._named: dict[str, str] = {}  # Member id -> base URL, as last reported.
+        self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
         self._left_at: dict[str, float] = {}
 
     # -- what the cluster tells ------------------------------------------------------------------
 
-    @_alone
+    @_synchronized
     def learn(self, members: Iterable[tuple[str, str | None]], teller: str) -> None:
-        """These are the members now, as the node at `teller` says. One whose address it does not
-        know keeps the one it had; an answer that names nobody changes nothing."""
+        """Records the member list that the node at `teller` reported. A member without a URL keeps
+        its previous one. An empty list is ignored."""
         named = {}
         for member_id, url in list(members)[:MEMBERS_MAX]:
             known = _reachable(url, teller) if url else self._named.get(member_id)
@@ -85,37 +85,38 @@ class Addresses:
         self._avoided = {url: why for url, why in self._avoided.items() if url in known_urls}
         self._left_at = {url: at for url, at in self._left_at.items() if url in known_urls}
 
-    @_alone
+    @_synchronized
     def unproven(self, now: float, *, is_news: bool = True) -> list[tuple[str, str]]:
-        """Members by id and URL that have not answered from here yet; without news only those that
-        have not just failed to."""
+        """Returns (id, URL) of the members that have not responded to this client yet. Unless
+        `is_news` is set, members that failed recently are left out."""
         return [
             (member_id, url)
             for member_id, url in self._named.items()
             if url not in self.nodes and (is_news or not self._is_avoided(url, now))
         ]
 
-    @_alone
+    @_synchronized
     def prove(self, member_id: str, url: str) -> None:
-        """The node at `url` has answered, and is that member."""
+        """Makes `url` usable, after the node there has identified itself as this member."""
         if self._named.get(member_id) == url and url not in self.nodes:
             self.nodes.append(url)
 
     # -- whom to ask -----------------------------------------------------------------------------
 
     def is_preferred(self, node: str) -> bool:
-        """Whether requests go to `node` while others would answer, too.
+        """Returns whether to prefer `node` over other nodes that also respond.
 
-        Who configured several members deals with members, and those of today are best. Who
-        configured one node, a proxy or a load balancer wants that used as long as it works."""
+        If several members were configured, the current members are preferred. If a single node, a
+        proxy or a load balancer was configured, that address is preferred while it works.
+        """
         members = self._named.values()
         if len(self._configured) == 1 or self._configured.isdisjoint(members):
             return node in self._configured
         return node in members
 
-    @_alone
+    @_synchronized
     def may_follow(self, leader: str, now: float) -> bool:
-        """Whether a request may go to the leader under the address that the cluster gives it."""
+        """Returns whether requests may go directly to the leader's advertised URL."""
         is_known = leader in self.nodes and self.is_preferred(leader)
         return is_known and not self._is_avoided(leader, now)
 
@@ -124,20 +125,19 @@ class Addresses:
             with self._lock:
                 self._avoided.pop(node, None)
 
-    @_alone
+    @_synchronized
     def left(self, node: str, now: float, *, is_silent: bool) -> None:
-        """It refused, or gave no answer at all."""
+        """Records that `node` refused a request or, if `is_silent`, did not respond."""
         self._left_at[node] = now
         until, before_seconds = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
         if is_silent and now >= until:  # many requests may have failed together
             pause_seconds = min(2 * before_seconds, AVOID_MAX_SECONDS)
             self._avoided[node] = (now + pause_seconds, pause_seconds)
 
-    @_alone
+    @_synchronized
     def in_turn(self, now: float, nodes: Iterable[str] = ()) -> list[str]:
-        """`nodes` (default: all that may be used), the best one first.
-
-        In trouble each is tried in turn, so that no kind of node is waited for in vain."""
+        """Returns `nodes` (default: all usable ones), best first. Nodes that failed recently are
+        ordered round-robin, so that every node gets tried during an outage."""
 
         def order(node: str) -> tuple[bool, float, bool]:
             left_at = self._left_at.get(node, -TROUBLE_SECONDS)
@@ -146,9 +146,9 @@ class Addresses:
 
         return sorted(nodes or self.nodes, key=order)
 
-    @_alone
+    @_synchronized
     def any(self, now: float) -> str:
-        """One of the good ones by chance, for what any node can answer."""
+        """Returns a random healthy node, for requests that any node can serve."""
         good = [n for n in self.nodes if self.is_preferred(n) and not self._is_avoided(n, now)]
         return random.choice(good) if good else self.in_turn(now)[0]
 
@@ -158,25 +158,28 @@ class Addresses:
 
 
 def _reachable(url: str, teller: str) -> str | None:
-    """The address as this package writes it; None if it cannot be that of a node for us.
+    """Returns a member's normalised URL, or None if this client must not use it.
 
-    Nodes do not know who asks: a loopback address means another machine here than there, and one
-    without TLS is not for a client that speaks TLS with a proxy in front of them."""
+    Nodes advertise the same URL to everybody. A loopback URL from a remote node is useless, and a
+    client that uses TLS through a proxy must not switch to plain HTTP.
+    """
     try:
-        told, asked = urlsplit(url), urlsplit(teller)
-        host, port = told.hostname, told.port
+        advertised, asked = urlsplit(url), urlsplit(teller)
+        host, port = advertised.hostname, advertised.port
     except ValueError:
         return None
-    is_plain = not (told.username or told.path.strip("/") or told.query or told.fragment)
-    if told.scheme != asked.scheme or not host or not port or not is_plain:
+    is_plain = not (
+        advertised.username or advertised.path.strip("/") or advertised.query or advertised.fragment
+    )
+    if advertised.scheme != asked.scheme or not host or not port or not is_plain:
         return None
     if _is_special(host) and not _is_special(asked.hostname or ""):
         return None
-    return f"{told.scheme}://{told.netloc}"
+    return f"{advertised.scheme}://{advertised.netloc}"
 
 
 def _is_special(host: str) -> bool:
-    """Whether it means something else on every machine."""
+    """Returns whether `host` is machine-relative, such as a loopback or link-local address."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

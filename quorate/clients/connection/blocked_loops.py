@@ -1,5 +1,4 @@
-"""Blocking calls where an event loop runs: all else that lives on that loop stands still meanwhile,
-and nothing tells why."""
+"""Warns about blocking client calls inside an event loop, which would stall the loop silently."""
 
 from __future__ import annotations
 
@@ -10,11 +9,11 @@ from collections.abc import Coroutine
 from typing import Any
 
 logger = logging.getLogger("quorate")
-_told: set[str] = set()  # once in a process is enough
+_told: set[str] = set()  # The warning is logged once per process.
 
 
 def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
-    """For `work` that the caller is about to wait for."""
+    """Logs a warning if the caller is about to block a running event loop to wait for `work`."""
     if _told:
         return
     try:
@@ -24,9 +23,9 @@ def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
     file, line = _caller()
     _told.add(file)
     logger.warning(
-        "%s() blocks the event loop, and all that runs there, until it has an answer (%s, line "
-        "%d): write `await task.submit(...)` and `await job.result()` in an `async def`, or call "
-        "it by `await asyncio.to_thread(...)`",
+        "%s() blocks the event loop until the cluster responds (%s, line %d). In an "
+        "`async def`, write `await task.submit(...)` and `await job.result()`, or call "
+        "it through `await asyncio.to_thread(...)`",
         getattr(work, "__name__", "this call"),
         file,
         line,
@@ -34,7 +33,7 @@ def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
 
 
 def _caller() -> tuple[str, int]:
-    """The innermost place that is not of this package."""
+    """Returns the file and line of the innermost frame outside `quorate`."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("quorate."):
         frame = frame.f_back

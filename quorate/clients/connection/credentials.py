@@ -1,7 +1,7 @@
-"""The key by which a cluster knows a client or worker, where it asks for one.
+"""The API key with which a client or worker authenticates.
 
-Given as an argument, in QUORATE_KEY, or in a file that QUORATE_KEY_FILE names. The file is read
-again when it changes, so that a key is rotated without a restart.
+The key comes from an argument, from QUORATE_KEY, or from the file named by QUORATE_KEY_FILE. The
+file is read again when it changes, so a key can be rotated without a restart.
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from ...wire.parsing.text import decode_secret
 from ...wire.parsing.variables import bare
 
 KEY_HEADER = "X-Quorate-Key"
-LOOK_SECONDS = 1.0  # between two looks at the file
+LOOK_SECONDS = 1.0  # The minimum time between two checks of the key file.
 
 
 class Credentials:
-    """What requests show. ValueError for a key that cannot be one."""
+    """Supplies the API key for requests. Raises ValueError for a malformed or unreadable key."""
 
     def __init__(self, key: str | None = None) -> None:
         self._key = key or bare(os.environ.get("QUORATE_KEY", "")) or None
         file = bare(os.environ.get("QUORATE_KEY_FILE", ""))
         self._file = Path(file).expanduser() if file and not self._key else None
-        self._looked_at = 0.0
-        self._read: tuple[float, int] | None = None  # when it was changed, and its size
+        self._checked_at = 0.0
+        self._read: tuple[float, int] | None = None  # The file's modification time and size.
         if self._key is not None:
             self._key = _checked(self._key, "the key")
         elif self._file is not None:
-            self._look()
+            self._reload()
 
     @property
     def file(self) -> Path | None:
-        """Where the key is read from, if it is not given itself."""
+        """The key file, or None if the key does not come from a file."""
         return self._file
 
     def key(self) -> str | None:
-        """The key of this moment."""
-        if self._file is not None and time.monotonic() - self._looked_at > LOOK_SECONDS:
-            with contextlib.suppress(ValueError):  # it is just being written
-                self._look()
+        """Returns the current key, and reloads the key file if it has changed."""
+        if self._file is not None and time.monotonic() - self._checked_at > LOOK_SECONDS:
+            with contextlib.suppress(ValueError):  # The file may be half written.
+                self._reload()
         return self._key
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         assert self._file is not None
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
         try:
             facts = self._file.stat()
             if self._read != (facts.st_mtime, facts.st_size):
@@ -58,15 +58,15 @@ class Credentials:
                 self._read = facts.st_mtime, facts.st_size
         except OSError as error:
             raise ValueError(
-                f"the key file {str(self._file)!r} cannot be read ({error.strerror}): check the "
-                "path and who may read it"
+                f"the key file {str(self._file)!r} cannot be read ({error.strerror}): "
+                "check its path and permissions"
             ) from None
 
     async def show(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Middleware of every session that talks to nodes. A proxy that has its own password keeps
-        Authorization for it."""
+        """Adds the key to a request, as aiohttp middleware. If `Authorization` already holds a
+        proxy's password, the key goes into `X-Quorate-Key`."""
         key = self.key()
         if key is None:
             return await handler(request)
@@ -86,16 +86,17 @@ class Credentials:
 
 
 def is_refused(status: int, headers: Mapping[str, str] | None) -> bool:
-    """Whether a node wants another key than the one that it was shown, or one at all."""
+    """Returns whether a response says that the API key is missing or was rejected."""
     return status in (401, 403) and "Bearer" in (headers or {}).get("WWW-Authenticate", "")
 
 
 def require_same_host(here: URL, there: URL) -> None:
-    """Checks a redirect: the sign-in page of a proxy must not be shown the key."""
+    """Rejects a redirect to another host, such as a sign-in page, which must not see the key."""
     if there.host != here.host:
         raise aiohttp.ClientPayloadError(
-            f"{here.host} sends this request to {there.host}, which is not shown the key: "
-            "name the nodes themselves"
+            f"{here.host} redirects this request to {there.host}, which is not shown the "
+            "key because it is another host: configure the addresses of the nodes "
+            "themselves"
         )
 
 
@@ -109,5 +110,8 @@ def _text_of(file: Path) -> str:
 def _checked(text: str, what: str) -> str:
     key = text.strip()
     if not key or not key.isascii() or not key.isprintable() or " " in key:
-        raise ValueError(f"{what} holds no key: write what `quorate access create` printed")
+        raise ValueError(
+            f"{what} holds no key in a valid format: use the key that `quorate access create` "
+            "printed"
+        )
     return key

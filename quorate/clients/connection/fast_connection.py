@@ -1,8 +1,8 @@
 """The asyncio connections for submitting jobs.
 
-They speak `http1`, like the blocking client's sockets, and cost less than half of what an aiohttp
-session does. One is opened only to a node that has just answered the session. After a redirect or a
-malformed response, the answer counts as lost, and the session sends the next requests.
+They use `http1`, like the blocking client's sockets, and cost less than half as much as an aiohttp
+session. One is opened only to a node that has just responded to the session. After a redirect or a
+malformed response, the response counts as lost, and the session sends the next requests.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import cast
 from .credentials import Credentials
 from .http1 import IDLE_SECONDS, REDIRECTS, Answer, AnswerLostError, ResponseParser, origin_of
 
-BODY_BYTES_MAX = 256 << 10  # as a node's fast connections take
-CONNECTIONS_MAX = 8  # more requests at a time are for the session
+BODY_BYTES_MAX = 256 << 10  # The limit of a node's fast connections.
+CONNECTIONS_MAX = 8  # Further concurrent requests use the aiohttp session.
 OPEN_SECONDS = 1.0
-AVOID_SECONDS = 300.0  # a node that only a session reaches or understands
+AVOID_SECONDS = 300.0  # How long to use only aiohttp for a node after a fast connection failed.
 
 
 class NotPlainError(AnswerLostError):
-    """An answer that only a session can read, and so will be the next ones."""
+    """The response needs a full HTTP client, so the next requests must use aiohttp."""
 
 
 class FastConnection(asyncio.Protocol):
@@ -34,47 +34,47 @@ class FastConnection(asyncio.Protocol):
         self._parser = ResponseParser()
         self._answer: asyncio.Future[Answer] | None = None  # to the request under way
         self.used_at = 0.0
-        self._late_at = 0.0
-        # Stays when the answer has come, as the next request is as patient: that spares each a
-        # timer of its own.
-        self._look: asyncio.TimerHandle | None = None
+        self._deadline = 0.0
+        # The timeout timer outlives its request, so that the next request can reuse it.
+        self._timer: asyncio.TimerHandle | None = None
 
     @property
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
 
     async def ask(self, request: bytes, seconds: float) -> Answer:
-        """Raises AnswerLostError and TimeoutError; then it is closed."""
+        """Sends a request and returns the response. On AnswerLostError or TimeoutError, the
+        connection is closed."""
         assert self._transport is not None
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[Answer] = loop.create_future()
-        self._answer, self._late_at = answer, loop.time() + seconds
-        if self._look is None or self._look.when() > self._late_at:
-            self._look_at(self._late_at)
+        self._answer, self._deadline = answer, loop.time() + seconds
+        if self._timer is None or self._timer.when() > self._deadline:
+            self._set_timer(self._deadline)
         self._transport.write(request)
         try:
             return await answer
-        except BaseException:  # also when nobody waits any more
+        except BaseException:  # This includes cancellation.
             self.close()
             raise
         finally:
             self._answer = None
 
-    def _look_at(self, moment: float) -> None:
-        self._stop_looking()
-        self._look = asyncio.get_running_loop().call_at(moment, self._end_if_late)
+    def _set_timer(self, moment: float) -> None:
+        self._cancel_timer()
+        self._timer = asyncio.get_running_loop().call_at(moment, self._end_if_late)
 
-    def _stop_looking(self) -> None:
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _end_if_late(self) -> None:
-        self._look = None
+        self._timer = None
         if self._answer is None:
             return
-        if asyncio.get_running_loop().time() < self._late_at:
-            self._look_at(self._late_at)
+        if asyncio.get_running_loop().time() < self._deadline:
+            self._set_timer(self._deadline)
         else:
             self._lose(TimeoutError())
 
@@ -90,16 +90,17 @@ class FastConnection(asyncio.Protocol):
     # -- asyncio ---------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are none by descent
+        # uvloop's transports are not subclasses.
+        self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._stop_looking()
+        self._cancel_timer()
         self._lose(AnswerLostError(str(error or "the connection was closed")))
 
     def data_received(self, data: bytes) -> None:
         if self._answer is None or self._answer.done():
-            self.close()  # nobody has asked
+            self.close()  # The data is unsolicited.
             return
         try:
             answer = self._parser.feed(data)
@@ -117,19 +118,19 @@ class FastConnection(asyncio.Protocol):
 
 
 class FastLine:
-    """The fast connections of one event loop, to the node that submissions go to."""
+    """One event loop's pool of fast connections to the node that receives submissions."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
-        self._node = ""  # that has answered a session, so that it can be asked here
+        self._node = ""  # The node that last accepted a submission through aiohttp.
         self._tls: ssl.SSLContext | None = None
-        self._avoided: dict[str, float] = {}  # nodes, until when
+        self._avoided: dict[str, float] = {}  # Node -> end of the time to avoid it.
         self._idle: list[FastConnection] = []  # the one used last at the end
         self._asking: set[FastConnection] = set()
-        self._look: asyncio.TimerHandle | None = None  # none while there is no connection
+        self._timer: asyncio.TimerHandle | None = None  # The timer that closes idle connections.
 
     def answered(self, node: str, headers: Mapping[str, str]) -> None:
-        """To a session, which has submitted something there."""
+        """Records that `node` accepted a submission through aiohttp, and targets the pool at it."""
         if node == self._node or "Content-Length" not in headers:
             return
         now = asyncio.get_running_loop().time()
@@ -146,8 +147,8 @@ class FastLine:
         head: Mapping[str, str],
         seconds: float,
     ) -> Answer | None:
-        """None, with nothing sent, when a session has to ask. Raises AnswerLostError and
-        TimeoutError."""
+        """Sends a request. Returns None, without sending, if the caller must use aiohttp instead.
+        Raises AnswerLostError and TimeoutError."""
         is_crowded = len(self._asking) >= CONNECTIONS_MAX
         if node != self._node or is_crowded or len(body or b"") > BODY_BYTES_MAX:
             return None
@@ -183,8 +184,8 @@ class FastLine:
         loop = asyncio.get_running_loop()
         connection.used_at = loop.time()
         self._idle.append(connection)
-        if self._look is None:
-            self._look = loop.call_later(IDLE_SECONDS, self._close_idle)
+        if self._timer is None:
+            self._timer = loop.call_later(IDLE_SECONDS, self._close_idle)
 
     async def _open(self, connection: FastConnection, node: str) -> bool:
         loop = asyncio.get_running_loop()
@@ -196,7 +197,7 @@ class FastLine:
             async with asyncio.timeout(OPEN_SECONDS):
                 await loop.create_connection(lambda: connection, origin.host, origin.port, ssl=tls)
         except OSError:
-            self._avoid(node)  # the session finds out why, or has another way
+            self._avoid(node)  # aiohttp will report the cause, or succeed.
             return False
         if node != self._node:  # closed meanwhile
             connection.close()
@@ -207,24 +208,24 @@ class FastLine:
         self._leave(node)
 
     def _leave(self, node: str) -> None:
-        """For the next requests; those under way may still be answered."""
+        """Stops using `node` for new requests. Requests in progress may still complete."""
         if node != self._node:
             return
         self._node = ""
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         while self._idle:
             self._idle.pop().close()
 
     def _close_idle(self) -> None:
-        """Also the connections of a client that nobody has closed."""
-        self._look, loop = None, asyncio.get_running_loop()
+        """Closes expired idle connections, even if the user never closes the client."""
+        self._timer, loop = None, asyncio.get_running_loop()
         now = loop.time() + 0.001  # A timer may fire a rounding error early, again and again.
         while self._idle and self._idle[0].used_at + IDLE_SECONDS <= now:
             self._idle.pop(0).close()
         if self._idle:
-            self._look = loop.call_at(self._idle[0].used_at + IDLE_SECONDS, self._close_idle)
+            self._timer = loop.call_at(self._idle[0].used_at + IDLE_SECONDS, self._close_idle)
 
     def close(self) -> None:
         self._leave(self._node)

@@ -45,7 +45,7 @@ NOT_SENT = (NotConnectedError, aiohttp.ClientConnectorError, aiohttp.ConnectionT
 
 
 class Timeout(NamedTuple):
-    """Seconds for a whole request, and for opening its connection."""
+    """The timeouts, in seconds, for a whole request and for opening its connection."""
 
     total: float
     connect: float
@@ -85,7 +85,7 @@ class Origin:
     def request(
         self, method: str, target: str, head: Mapping[str, str], key: str | None, body: bytes | None
     ) -> bytes:
-        """The bytes of a request. Raises ValueError for a header with a line break."""
+        """Encodes a request. Raises ValueError for a header with a line break."""
         fields = ""
         for name, value in head.items():
             if "\n" in value or "\r" in value:
@@ -206,7 +206,7 @@ class ResponseParser:
 
 
 def _decompressed(body: bytes, encoding: str) -> bytes:
-    """Requests do not ask for compression, but a proxy may be set to compress regardless."""
+    """Decompresses a body. Requests do not ask for compression, but a proxy may apply it anyway."""
     if encoding == "identity":
         return body
     try:

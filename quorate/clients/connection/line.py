@@ -1,4 +1,4 @@
-"""What a client has open in one event loop: a session for everything, and the fast line."""
+"""A client's connections on one event loop: an aiohttp session and the fast connections."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from .member_discovery import Following
 
 SUBMIT_PATH = "/v1/jobs/batch"
 
-_closing: set[asyncio.Task[None]] = set()  # else nobody would hold them
+_closing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
 class Line:
-    """The connections of one event loop."""
+    """Sends each request of one event loop over a fast connection or the aiohttp session."""
 
     def __init__(
         self,
@@ -26,7 +26,7 @@ class Line:
         credentials: Credentials,
         following: Following | None,
     ) -> None:
-        """`session` shows the credentials by itself."""
+        """`session` must already have the middleware that adds the credentials."""
         self.session = session
         self._fast = FastLine(credentials)
         self._following = following
@@ -42,7 +42,7 @@ class Line:
         head: Mapping[str, str],
         timeout: Timeout,
     ) -> Answer:
-        """Raises what a session raises."""
+        """Sends one request and returns the whole response. Raises aiohttp's exceptions."""
         submits = method == "POST" and path == SUBMIT_PATH and not query
         if submits:
             answer = await self._fast.ask(method, node, path, body, head, timeout.total)
@@ -64,7 +64,7 @@ class Line:
         await self.session.close()
 
     def hang_up(self) -> None:
-        """On the running loop, which need not be the one that it belongs to."""
+        """Starts closing the connections on the running loop, which may differ from their own."""
         task = asyncio.get_running_loop().create_task(self.close())
         _closing.add(task)
         task.add_done_callback(_closing.discard)
@@ -73,8 +73,8 @@ class Line:
 async def once(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Middleware against aiohttp's own repetition of PUT and DELETE on a kept connection that
-    broke: what may be repeated is decided here."""
+    """Stops aiohttp from resending PUT and DELETE after a reused connection broke. This middleware
+    leaves the decision to retry to `Transport`."""
     try:
         return await handler(request)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):

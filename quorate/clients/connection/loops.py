@@ -1,6 +1,6 @@
-"""One client may be used from several event loops, one after another or in threads side by side.
+"""Per-event-loop storage, which lets several event loops share one client.
 
-What belongs to a loop (connections, tasks, futures) exists once for each of them.
+Connections, tasks and futures belong to a loop, so each loop gets its own.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ T = TypeVar("T")
 
 
 class PerLoop(Generic[T]):
-    """`make()` is called on each loop that asks; `retire` gets, on another loop, what belonged to
-    one that has been closed."""
+    """Holds one value per event loop. `make()` creates the value on first use. After a loop has
+    closed, `retire` is called with its value, on another loop."""
 
     def __init__(self, make: Callable[[], T], retire: Callable[[T], None] = lambda _: None) -> None:
         self._make = make
@@ -24,7 +24,7 @@ class PerLoop(Generic[T]):
         self._lock = threading.Lock()
 
     def get(self) -> T:
-        """What belongs to the running loop."""
+        """Returns the running loop's value, and creates it if necessary."""
         loop = asyncio.get_running_loop()
         found = self._owned.get(loop)
         if found is None:
@@ -37,7 +37,7 @@ class PerLoop(Generic[T]):
         return found
 
     def take_all(self) -> list[tuple[asyncio.AbstractEventLoop, T]]:
-        """Everything, which is then forgotten here."""
+        """Removes and returns all (loop, value) pairs."""
         with self._lock:
             owned, self._owned = self._owned, {}
         return list(owned.items())

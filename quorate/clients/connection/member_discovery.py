@@ -1,8 +1,8 @@
-"""Keeps a client's addresses those of the cluster's members while it lives.
+"""Keeps a client's node addresses in sync with the cluster's membership.
 
-One request is held by some node until the members change, so that an idle client neither asks again
-and again nor misses that all machines were replaced since its last call. The async client does this
-in a task. The blocking client does it in a daemon thread, which no call ever waits for.
+A long poll returns when the membership changes, so an idle client stays current even if all
+machines are replaced. The async client polls in a task. The blocking client polls in a daemon
+thread, which no call ever waits for.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from .credentials import Credentials
 from .http1 import NOT_SENT, Answer, Timeout, target_of
 from .sockets import Sockets
 
-FIRST_SECONDS = 1.0  # a script that ends before needs no members
-HOLD_FIRST_SECONDS = 2.0  # what has just changed may soon change again
-HOLD_MAX_SECONDS = 50.0  # shorter than the patience of common proxies
+FIRST_SECONDS = 1.0  # The initial delay. Short scripts need no discovery.
+HOLD_FIRST_SECONDS = 2.0  # The first long poll after a change is short.
+HOLD_MAX_SECONDS = 50.0  # This is below the timeout of common proxies.
 PAUSE_FIRST_SECONDS = 1.0
 PAUSE_MAX_SECONDS = 60.0
-TROUBLE_SECONDS = 30.0  # nobody who knows a leader could tell; for so long that is asked on
+TROUBLE_SECONDS = 30.0  # For this long after the last success, failures cause no backoff.
 CONNECT_SECONDS = 3.0
 VIEW_BYTES_MAX = 1 << 20
 LEADER_HEADER = "X-Quorate-Leader"
@@ -42,17 +42,19 @@ _FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
 
 
 async def read_view(answer: aiohttp.ClientResponse) -> bytes:
-    """What a node says of the cluster. ValueError when that is too long to be true."""
+    """Reads the body of a response about the cluster. Raises ValueError if it is too long."""
     view = bytearray()
     async for piece in answer.content.iter_chunked(1 << 16):
         view += piece
         if len(view) > VIEW_BYTES_MAX:
-            raise ValueError(f"more than {VIEW_BYTES_MAX} bytes about a cluster")
+            raise ValueError(
+                f"the node's description of the cluster is more than {VIEW_BYTES_MAX} bytes long"
+            )
     return bytes(view)
 
 
 class Following:
-    """Of one session; ends by `close`, with its owner or with the loop, whichever comes first."""
+    """Runs member discovery in a task, until it is closed or its owner or loop goes away."""
 
     def __init__(self, owner: object, session: aiohttp.ClientSession, addresses: Addresses) -> None:
         loop = asyncio.get_running_loop()
@@ -71,12 +73,12 @@ class Following:
             with contextlib.suppress(RuntimeError):  # the loop has ended before
                 loop.call_soon_threadsafe(task.cancel)
 
-        # A client that nobody closes must not be held alive by this.
+        # Discovery must not keep an unclosed client from being garbage-collected.
         self.end = weakref.finalize(owner, end)
         self.end.atexit = False
 
     async def close(self) -> None:
-        """On the loop where it began, or on any other once that one is closed."""
+        """Stops discovery. Call it on the original loop, or on any loop once that one is closed."""
         self.end.detach()
         if self._task.get_loop().is_closed():
             return
@@ -85,7 +87,7 @@ class Following:
 
 
 class FollowingThread:
-    """The same for a blocking client. It ends with `end`, or with its owner."""
+    """Runs member discovery in a thread, until `end` is called or the owner is collected."""
 
     def __init__(self, owner: object, credentials: Credentials, addresses: Addresses) -> None:
         sockets = Sockets(credentials, answer_bytes_max=VIEW_BYTES_MAX)
@@ -114,7 +116,7 @@ class FollowingThread:
 
 
 class _Follower:
-    """Asks and learns, through any trouble."""
+    """The discovery loop, which polls for the member list and survives all network errors."""
 
     def __init__(
         self,
@@ -128,13 +130,13 @@ class _Follower:
         self._sleep = sleep
         self._in_parallel = in_parallel
         self._addresses = addresses
-        self._epoch: int | None = None  # of the members that are known
+        self._epoch: int | None = None  # The version of the known member list.
         self._hold_seconds = HOLD_FIRST_SECONDS
         self._can_hold = True
-        self._failed: set[str] = set()  # in a row: nodes that could not tell
+        self._failed: set[str] = set()  # The nodes that failed since the last success.
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Polls for membership changes until it is cancelled."""
         await self._sleep(FIRST_SECONDS)
         pause_seconds, answered_at = PAUSE_FIRST_SECONDS, time.monotonic()
         while True:
@@ -146,28 +148,28 @@ class _Follower:
             except _FAILURES:
                 self._epoch = None
                 if self._next_node() is not None:
-                    continue  # soon the others may be gone, too
+                    continue  # Try the next node at once, before it is replaced too.
                 self._failed.clear()
                 is_new_trouble = time.monotonic() - answered_at < TROUBLE_SECONDS
             await self._prove(is_news)
             was_held = time.monotonic() - began_at > HOLD_FIRST_SECONDS / 2
-            # Whatever answers at once and tells nothing new is asked less and less. News is often
-            # followed by more, and so is trouble that has just begun, an election for example:
-            # whoever waited then would know only nodes that are gone.
+            # Back off while polls return at once without changes. Do not back off after a change or
+            # early in an outage, such as an election: more changes may follow, and the client could
+            # end up knowing only removed nodes.
             longer_seconds = min(2 * pause_seconds, PAUSE_MAX_SECONDS)
             is_moving = was_held or is_news or is_new_trouble
             pause_seconds = PAUSE_FIRST_SECONDS if is_moving else longer_seconds
             await self._sleep(random.uniform(pause_seconds / 2, pause_seconds))
 
     def _next_node(self) -> str | None:
-        """Any good one, or after a failure the best of those that have not failed."""
+        """Returns a random healthy node or, after a failure, the best node that has not failed."""
         now = time.monotonic()
         if not self._failed:
             return self._addresses.any(now)
         return next((n for n in self._addresses.in_turn(now) if n not in self._failed), None)
 
     async def _learn(self) -> bool:
-        """Asks one node who belongs to the cluster; whether that is news."""
+        """Fetches the member list from one node, and returns whether it has changed."""
         addresses, node = self._addresses, self._next_node()
         assert node is not None
         self._failed.add(node)  # until it has answered
@@ -181,21 +183,21 @@ class _Follower:
             addresses.left(node, time.monotonic(), is_silent=True)
             raise
         if "wait" in params and 400 <= answer.status < 500:
-            self._can_hold = False  # an older release knows no such request
+            self._can_hold = False  # Older nodes do not support this long poll.
         if answer.status >= 400:
             raise ValueError(f"{node} has answered with status {answer.status}")
-        told = msgspec.json.decode(answer.body, type=MembersAnswer)
+        reported = msgspec.json.decode(answer.body, type=MembersAnswer)
         if LEADER_HEADER not in answer.headers:
-            raise ValueError(f"{node} is cut off or removed: what it knows is of the past")
-        addresses.learn([(member.id, member.http) for member in told.members], node)
-        is_news, self._epoch = told.epoch != self._epoch, told.epoch
+            raise ValueError(f"{node} knows no leader, so its member list may be out of date")
+        addresses.learn([(member.id, member.http) for member in reported.members], node)
+        is_news, self._epoch = reported.epoch != self._epoch, reported.epoch
         longer_seconds = min(2 * self._hold_seconds, HOLD_MAX_SECONDS)
         self._hold_seconds = HOLD_FIRST_SECONDS if is_news else longer_seconds
         return is_news
 
     async def _prove(self, is_news: bool) -> None:
-        """Uses no address that the cluster names before the member itself has answered there:
-        others may not reach it from here, or find something else."""
+        """Checks that each new member responds at its advertised URL before the URL is used. From
+        this client, the URL may be unreachable or lead to another server."""
         unproven = self._addresses.unproven(time.monotonic(), is_news=is_news)
         if self._in_parallel:
             await asyncio.gather(*(self._prove_one(*member) for member in unproven))

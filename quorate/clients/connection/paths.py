@@ -1,4 +1,4 @@
-"""Paths of single things, like `/v1/queues/mail/pause`. Names are the users' own words."""
+"""Builds URL paths such as `/v1/queues/mail/pause` from names that users chose."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from urllib.parse import quote
 
 from ...errors import ValidationError
 
-FOLDERS = (".", "..")  # to every URL, also if they are written with percent signs
+FOLDERS = (".", "..")  # URLs treat these as relative segments, even if percent-encoded.
 
 
 def path_of(noun: str, name: str, *verbs: str) -> str:
-    """Raises ValidationError for a name that no path can have."""
+    """Returns `/v1/<noun>/<name>/<verbs>`. Raises ValidationError for an empty name, . or .."""
     if not name or name in FOLDERS:
         what = "job" if noun == "dlq" else noun.rpartition("/")[2].removesuffix("s")
-        given = f"{name!r} is none that an address can have" if name else "an empty text was given"
+        given = f"{name!r} cannot be used as a name in a URL" if name else "the name or id is empty"
         raise ValidationError(f"say which {what} is meant: {given}")
     return "/".join(["/v1", noun, quote(name, safe=""), *verbs])

@@ -1,7 +1,7 @@
-"""How long a call goes on while no node can answer, unless its client says so itself.
+"""The default time for which a call retries while the cluster is unavailable.
 
-A script or a job had better wait until the cluster is back. Whoever waits for a web page has gone
-by then, and meanwhile its server's threads are taken.
+A script or a job should wait for the cluster to return. A web request should fail quickly, because
+its user will not wait and it occupies a server thread.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from ..current_job import CURRENT
 
 RETRY_SECONDS = 30.0
 WEB_SECONDS = 2.0
-# Loaded in processes that serve requests, and hardly in others. (`aiohttp.web` is in every program
-# that has a node inside.)
+# Modules that indicate a web server. `aiohttp.web` is left out, because embedded nodes import it.
 WEB_SERVERS = (
     *("uvicorn", "gunicorn", "hypercorn", "daphne", "granian", "waitress", "mod_wsgi", "uwsgi"),
     "django.core.servers.basehttp",
@@ -21,7 +20,7 @@ WEB_SERVERS = (
 
 
 def serves_web() -> bool:
-    """Whether this is called by a web server's process, and not by a job that runs in it."""
+    """Returns whether the caller runs in a web server's process and outside of any job."""
     return CURRENT.get(None) is None and not sys.modules.keys().isdisjoint(WEB_SERVERS)
 
 

@@ -1,4 +1,4 @@
-"""Changes that are refused because a request whose answer was lost has made them already."""
+"""Handles a conflict that a retried request has with its own earlier, successful attempt."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ T = TypeVar("T")
 async def or_done(
     change: Awaitable[T], look: Callable[[], Awaitable[T]], is_done: Callable[[T], bool]
 ) -> T:
-    """What `change` answers; or else, if an earlier try of it did the work, what is there now."""
+    """Returns the result of `change`. If a retry of it gets a Conflict, fetches the current state
+    with `look`, and returns that state if `is_done` accepts it."""
     try:
         return await change
     except Conflict as refused:

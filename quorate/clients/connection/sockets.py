@@ -65,7 +65,7 @@ class Connection:
         return not self._poll.poll(0)
 
     def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Answer:
-        """Raises OSError and ValueError."""
+        """Sends a request and reads its response. Raises OSError and ValueError."""
         if abs(seconds - self._seconds) > SLACK_SECONDS:
             self._allow(seconds)
         try:
@@ -183,7 +183,7 @@ class Sockets:
         return Connection(opened)
 
     def _forget_parent(self) -> None:
-        """Closing the child's descriptors leaves the parent's connections intact."""
+        """Drops the connections inherited through a fork. They stay open in the parent."""
         _close_idle(self._idle)
         self.busy, self._tls, self._pid = set(), None, os.getpid()
 
@@ -222,4 +222,6 @@ def _redirected(here: URL, location: str) -> URL:
         there = here.join(URL(location))
         if there.scheme in ("http", "https") and there.host:
             return there
-    raise AnswerLostError(f"the request was redirected to {location[:100]!r}, which is no HTTP URL")
+    raise AnswerLostError(
+        f"the request was redirected to {location[:100]!r}, which is not an HTTP URL"
+    )

@@ -1,4 +1,4 @@
-"""Tells why a node hangs up without a word: it speaks https, and was asked over http."""
+"""Detects a node that closes connections because it expects HTTPS and was contacted over HTTP."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ PROBE_SECONDS = 1.0
 
 
 async def speaks_tls(node: str) -> bool:
-    """Whether a node at an `http` address does. Nothing is sent to it but a greeting, so it matters
-    little who it is."""
+    """Returns whether the node at an `http` URL accepts a TLS handshake. No data is sent, so the
+    certificate is not verified."""
     url = URL(node)
     if url.scheme != "http" or url.host is None:
         return False
@@ -28,7 +28,7 @@ async def speaks_tls(node: str) -> bool:
             return True
         async with asyncio.timeout(PROBE_SECONDS):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
-    except (OSError, TimeoutError):  # one that speaks http answers with no greeting
+    except (OSError, TimeoutError):  # A plain HTTP server fails the handshake.
         return False
     writer.close()
     return True

@@ -1,4 +1,4 @@
-"""/v1/access and /v1/keys: whether the cluster asks for keys, and the keys."""
+"""`client.access`: access control, API keys, single sign-on, tenants and the audit trail."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ __all__ = [
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Who changed what. `before` and `after` are JSON text, as the digest covers them. A key of a
-    tenant sees neither `number` nor `digest`, which belong to the trail of the whole cluster."""
+    """One change in the audit trail. `before` and `after` are the raw JSON that the digest covers.
+    `number` and `digest` are None for a tenant's key, because they describe the cluster's trail."""
 
     number: int | None = None
     at_ms: int
@@ -73,7 +73,7 @@ class _Tenants(Listed[TenantView], Readable[TenantView], Deletable[TenantView]):
 
 
 class Access(Resource[AccessView]):
-    """Who may do what. All but `init` and `status` needs a key of role admin."""
+    """Manages access control. Most methods need a key with the admin role."""
 
     path, view = "access", AccessView
 
@@ -84,14 +84,16 @@ class Access(Resource[AccessView]):
         self._tenants = _Tenants(transport)
 
     async def status(self) -> AccessView:
-        """Whether keys are asked for, and what this client's is good for."""
+        """Returns whether the cluster requires keys, and what this client's key may do."""
         return await self._ask(AccessView, "GET", "/v1/access")
 
     async def init(self, *, name: str | None = None, grace: Duration | None = None) -> NewKey:
-        """Switches access control on, once; the answer has the first key, of role admin.
+        """Enables access control and returns the first admin key. This works only once.
 
-        `grace`: for how long requests without a key may still submit and run jobs. By default an
-        hour if workers are registered, else not at all."""
+        Args:
+            grace: How long requests without a key may still submit and run jobs. Defaults to an
+                hour if workers are registered, and to zero otherwise.
+        """
         grace_seconds = None if grace is None else to_seconds(grace)
         asked = InitRequest(grace_seconds=grace_seconds)
         if name is not None:
@@ -99,7 +101,7 @@ class Access(Resource[AccessView]):
         return await self._make("/v1/access/init", asked)
 
     async def close(self) -> AccessView:
-        """Ends the grace: from now on nothing is done without a key."""
+        """Ends the grace period of `init`, so that every request needs a key."""
         return await self._ask(AccessView, "POST", "/v1/access/close", {})
 
     async def keys(self) -> Sequence[KeyView]:
@@ -116,72 +118,82 @@ class Access(Resource[AccessView]):
         payloads: bool | None = None,
         expires: Duration | None = None,
     ) -> NewKey:
-        """A key for somebody; `queues`: for these only. `payloads`: whether it sees payloads,
-        outputs and logs; by default as its role does. `tenant`: its names are its own, and it knows
-        nothing of others."""
+        """Creates an API key and returns it with its secret.
+
+        Args:
+            tenant: Confines the key to this tenant's namespace.
+            queues: Restricts the key to these queues.
+            payloads: Whether the key may read payloads, outputs and logs. The role sets the
+                default.
+            expires: How long the key is valid.
+        """
         expires_seconds = None if expires is None else to_seconds(expires)
         asked = KeyRequest(role, name, tenant, [*queues], payloads, expires_seconds)
         return await self._make("/v1/keys", asked)
 
     async def rotate(self, key_id: str, *, overlap: Duration = 86_400) -> NewKey:
-        """Another secret for the same key; the one before stays good for `overlap`."""
+        """Gives a key a new secret. The old secret stays valid for `overlap`."""
         path = path_of("keys", key_id, "rotate")
         return await self._make(path, RotateRequest(to_seconds(overlap)))
 
     async def revoke(self, key_id: str) -> None:
-        """Nothing is changed with this key any more once this has returned."""
+        """Revokes a key. Once this call returns, the key can change nothing."""
         await self._keys.delete(key_id)
 
     async def login(self, token: str) -> NewKey:
-        """A key that soon ends, for a token (JWT) of an issuer that the cluster knows."""
+        """Exchanges a JWT from a configured issuer for a short-lived API key."""
         return await self._make("/v1/access/login", LoginRequest(token))
 
     async def sign_ons(self) -> Sequence[SignOnView]:
-        """Where people and programs may sign on."""
+        """Returns the configured single sign-on providers."""
         return await self._sign_ons.list()
 
     async def set_sign_on(self, name: str, sign_on: SignOn) -> SignOnView:
-        """Lets people and programs sign on with an issuer."""
+        """Creates or replaces a single sign-on provider."""
         return await self._sign_ons._put(name, sign_on)
 
     async def delete_sign_on(self, name: str) -> None:
-        """Nobody signs on there any more; keys that were given stay until they end."""
+        """Deletes a single sign-on provider. Keys that it issued stay valid until they expire."""
         await self._sign_ons.delete(name)
 
     async def tenants(self) -> Sequence[TenantView]:
-        """Those that have keys or quotas."""
+        """Returns the tenants that have keys or quotas."""
         return await self._tenants.list()
 
     async def tenant(self, name: str) -> TenantView:
-        """Its quotas, and what it uses of them."""
+        """Returns a tenant's quotas and usage."""
         return await self._tenants.get(name)
 
     async def set_quotas(self, tenant: str, quotas: Quotas) -> TenantView:
-        """What the tenant may have from now on; what is there already stays."""
+        """Replaces a tenant's quotas. Existing jobs and other resources are not affected."""
         body = msgspec.structs.asdict(quotas)
         if quotas.weight is None:
             del body["weight"]  # nodes of earlier releases do not know it
         return await self._tenants._put(tenant, body)
 
     async def encrypt(self, tenant: str, *, enabled: bool = True) -> list[str]:
-        """Encrypts what the tenant's jobs are given, return and write from now on. Nodes need a key
-        for it in `encryption_key_file`; asking again goes over to a newer one. Returns the queues
-        that `default` might be thought to have, and that stay plain."""
+        """Enables or disables encryption of the tenant's future payloads, outputs and logs.
+
+        The nodes need a key for the tenant in `encryption_key_file`. Calling this again switches to
+        a newer key. For the tenant `default`, returns the queues that seem to belong to it but stay
+        unencrypted.
+        """
         path = path_of("tenants", tenant, "encryption")
         return (
             await self._ask(EncryptionAnswer, "PUT", path, EncryptionRequest(enabled))
         ).left_plain
 
     async def delete_tenant(self, tenant: str) -> None:
-        """Deletes its keys, quotas, secrets and dead letters, and what its payloads can be read
-        with. Its finished jobs leave the histories in the next minutes."""
+        """Deletes a tenant's API keys, quotas, secrets, dead letters and encryption keys. Its
+        finished jobs are removed from the history within minutes."""
         await self._tenants.delete(tenant)
 
     async def audit(
         self, *, page_size: int = 500, tenant: str | None = None
     ) -> AsyncIterator[AuditEntry]:
-        """Who changed what, newest first; for a key of a tenant, in that. With `tenant`, what its
-        people changed, `default`: people of none."""
+        """Yields the audit trail, newest first. A tenant's key sees only that tenant's entries.
+        `tenant` selects changes made by that tenant's keys; "default" means keys without a
+        tenant."""
         pages, asked = Page[AuditEntry], _given({"tenant": tenant})
         async for entry in items_of(self._transport, "/v1/audit", pages, limit=page_size, **asked):
             yield entry

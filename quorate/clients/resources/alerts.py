@@ -1,4 +1,4 @@
-"""/v1/alerts, /v1/incidents and /v1/channels: what shall not be, when it was, and who is told."""
+"""`client.alerts` and `client.channels`: alert rules, incidents and notification channels."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ __all__ = ["AlertView", "Alerts", "ChannelView", "Channels", "DeliveryView", "In
 
 
 class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
-    """Rules that the cluster watches by itself. Nobody is told that the incidents of a deleted one
-    are over."""
+    """Manages the alert rules that the cluster evaluates. Deleting an alert sends no notification
+    that its incidents are resolved."""
 
     path, view = "alerts", AlertView
 
@@ -36,8 +36,8 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         note: str = "",
         checkin: str | None = None,
     ) -> AlertView:
-        """Creates an alert, or sets all of it. `notify` names channels. It fires once the limit is
-        reached for `lasting`, and is over once it is not for `quiet`."""
+        """Creates or replaces an alert. It fires after the value `watch` has reached `limit` for
+        `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names."""
         asked = AlertRequest(
             watch, limit, queue, task, schedule,  # type: ignore[arg-type]  # the server judges
             None if window is None else to_seconds(window), to_seconds(lasting), to_seconds(quiet),
@@ -46,14 +46,14 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         return await self._put(name, asked)
 
     async def incidents(self) -> AsyncIterator[IncidentView]:
-        """The last ones, newest first."""
+        """Yields recent incidents, newest first."""
         pages = Page[IncidentView]
         async for view in items_of(self._transport, "/v1/incidents", pages, limit=500):
             yield view
 
 
 class Channels(Listed[ChannelView], Deletable[ChannelView]):
-    """Ways to tell people. One that an alert uses cannot be deleted: Conflict."""
+    """Manages notification channels. Deleting a channel that an alert uses raises Conflict."""
 
     path, view = "channels", ChannelView
 
@@ -67,12 +67,12 @@ class Channels(Listed[ChannelView], Deletable[ChannelView]):
         sender: str | None = None,
         receivers: Sequence[str] | None = None,
     ) -> ChannelView:
-        """Creates a channel, or sets all of it. `kind`: webhook, slack, email or pagerduty. `url`
-        and `secret` may be secret://name."""
+        """Creates or replaces a channel. `kind` is webhook, slack, email or pagerduty. `url` and
+        `secret` may be references of the form secret://name."""
         to = None if receivers is None else [*receivers]
-        said = ChannelRequest(kind, url, secret, sender, to)  # type: ignore[arg-type]  # it judges
-        return await self._put(name, said)
+        body = ChannelRequest(kind, url, secret, sender, to)  # type: ignore[arg-type]  # it judges
+        return await self._put(name, body)
 
     async def test(self, name: str) -> DeliveryView:
-        """Sends a message and tells what became of it."""
+        """Sends a test notification and returns the outcome of the delivery."""
         return await self._ask(DeliveryView, "POST", self._at(name, "test"), answer_seconds=40.0)

@@ -13,20 +13,21 @@ _encode = msgspec.json.Encoder().encode
 
 
 OF_TENANT = (
-    "a key of a tenant sees its own entries alone: an admin of the cluster can check the trail"
+    "a key of a tenant sees only its own entries, so it cannot verify the audit trail: "
+    "use a key of an admin of the cluster"
 )
 
 
 def digest_of(entry: AuditEntry, before: str) -> str:
-    """What the entry's digest has to be behind one with the digest `before`."""
+    """Computes an entry's expected digest from `before`, the digest of the previous entry."""
     head = _encode([entry.number, entry.at_ms, entry.by, entry.action, entry.target])
     parts = (bytes.fromhex(before), head, bytes(entry.before), bytes(entry.after))
     return hashlib.sha256(b"\n".join(parts)).hexdigest()
 
 
 def faults(entries: Iterable[AuditEntry]) -> list[str]:
-    """What is wrong with entries, oldest first; one sentence each. The oldest can only be checked
-    if it is the first that ever was."""
+    """Verifies entries, given oldest first, and returns one message per problem. The first entry's
+    digest can be checked only if it is entry 1."""
     found: list[str] = []
     last, number, digest = None, 0, ""
     for entry in entries:
@@ -34,7 +35,7 @@ def faults(entries: Iterable[AuditEntry]) -> list[str]:
             return [OF_TENANT]
         if last is not None and entry.number == number:
             if entry != last:
-                found.append(f"entry {entry.number} is there twice, and differs")
+                found.append(f"entry {entry.number} is there twice, with different content")
             continue
         if last is not None and entry.number != number + 1:
             found.append(f"entries {number + 1} to {entry.number - 1} are missing")

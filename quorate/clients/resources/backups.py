@@ -1,4 +1,4 @@
-"""Taking backups of a running cluster: into a file, or onto an address."""
+"""`client.backups`: downloads backups and Raft logs from a running cluster."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 1 << 20
 SILENCE_SECONDS = 120.0  # a large state takes a while before its first byte
-FEED_SILENCE_SECONDS = 10.0  # a node that has nothing new says so each second
+FEED_SILENCE_SECONDS = 10.0  # An idle node sends a keepalive every second.
 MANIFEST = "manifest.json"
 LOG = "/v1/cluster/log"
 LOG_FROM_HEADER = "X-Quorate-Log-From"
 
 
 class Backups:
-    """`client.backups`: whole backups, from whichever node can give one."""
+    """Takes full backups from the first node that can provide one."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -45,11 +45,15 @@ class Backups:
         history: bool = False,
         consistency: Consistency | None = None,
     ) -> dict[str, Any]:
-        """Writes a backup to `path`, checked and durable; returns its manifest.
+        """Writes a verified backup to `path` and returns its manifest.
 
-        The file appears whole or not at all, and only its owner can read it. Unavailable when no
-        node gives one, QuorateError when what arrived is not what was sent, OSError when it cannot
-        be written."""
+        The file is written atomically, and only its owner can read it.
+
+        Raises:
+            Unavailable: No node provided a backup.
+            QuorateError: The backup arrived damaged.
+            OSError: The file cannot be written.
+        """
         await on_loop()
         with NewFile(Path(path)) as new:
             async for piece in self._pieces(history, consistency):
@@ -62,11 +66,11 @@ class Backups:
     async def put(
         self, address: str, *, history: bool = False, consistency: Consistency | None = None
     ) -> dict[str, Any]:
-        """Sends a backup to an address: with one PUT if it is http(s), as object stores take it by
-        a signed one, else (`s3://bucket/key`) by fsspec.
+        """Takes a backup as `save` does and uploads it: with one PUT to an http(s) URL, such as a
+        presigned one, or through fsspec to a URL such as `s3://bucket/key`.
 
-        It is a temporary file first, checked as by `save`. Returns its log `index`, and whether its
-        history is complete (None without history)."""
+        Returns the backup's log `index` and `history_complete`, which is None without `history`.
+        """
         await on_loop()
         require_known(address)
         with OwnFolder("quorate-backup-") as folder:
@@ -79,9 +83,11 @@ class Backups:
     async def save_log(
         self, path: str | os.PathLike[str], *, since: datetime | None = None
     ) -> None:
-        """Writes the log that a node has to `path`, with the snapshots before it: what `quorate
-        bisect` looks through. `since`: from the node that reaches back to then, or furthest, with
-        the past that it keeps, or its backups. Raises as `save`."""
+        """Writes a node's Raft log and its snapshots to `path`, as input for `quorate bisect`.
+
+        With `since`, uses the node whose retained log or backups reach back to that time, or
+        furthest. Raises as `save` does.
+        """
         await on_loop()
         params, nodes = {}, None
         if since is not None:
@@ -93,7 +99,7 @@ class Backups:
             await asyncio.to_thread(new.publish)
 
     async def log_bytes(self, since: datetime) -> int:
-        """How much `save_log` would write; 0 where a release does not say so beforehand. Raises
+        """Returns how many bytes `save_log` would write, or 0 if the node does not say. Raises
         Unavailable."""
         await on_loop()
         node = (await self._by_reach({"since": since.isoformat()}, since))[0]
@@ -105,32 +111,34 @@ class Backups:
             raise Unavailable(f"{node}: {str(error) or type(error).__name__}") from error
 
     async def _by_reach(self, params: dict[str, str], since: datetime) -> list[str]:
-        """Nodes, first the one that is to be asked."""
+        """Returns nodes ordered by how far back their logs reach. Stops at one that covers
+        `since`."""
         reach: dict[str, float] = {}
         for node in self._transport.nodes:
             try:
                 async with self._transport.session().get(node + LOG, params=params) as answer:
                     reach[node] = float(answer.headers.get(LOG_FROM_HEADER, "inf"))
             except (aiohttp.ClientError, TimeoutError, OSError):
-                reach[node] = float("inf")  # asked once more, to say why
+                reach[node] = float("inf")  # The download tries it again and reports the error.
             if reach[node] <= since.timestamp() * 1000:
                 break
         return sorted(reach, key=lambda node: reach[node])
 
     async def follow_log(self, path: str | os.PathLike[str], after: int) -> AsyncGenerator[int]:
-        """Writes the log behind the entry `after` to the new file `path` while it grows, and yields
-        the last index that is there, each second at the latest.
+        """Streams the log entries after index `after` into the new file `path`, and yields the last
+        written index at least once a second.
 
-        It ends when the node does, and now and then: go on behind the last index. Conflict: the
-        node no longer has what follows. Raises else as `save`."""
-        told, params = Reached(), {"after": str(after)}
+        The stream may end at any time; call this again with the last index. Raises Conflict if the
+        node no longer has the next entries, and otherwise as `save` does.
+        """
+        reached, params = Reached(), {"after": str(after)}
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             pieces = self._fetched("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)
             async for piece in pieces:
                 file.write(piece)
                 file.flush()
-                for index in told.hear(piece):
+                for index in reached.hear(piece):
                     after = index
                 yield after
 
@@ -174,7 +182,7 @@ class Backups:
 
 
 def check(path: Path) -> dict[str, Any]:
-    """Reads a backup and compares it with its manifest; returns that. Raises QuorateError."""
+    """Verifies a backup against its manifest and returns the manifest. Raises QuorateError."""
     import tarfile
 
     try:
@@ -187,7 +195,7 @@ def check(path: Path) -> dict[str, Any]:
                 if found.hexdigest() != expected["sha256"]:
                     raise QuorateError(f"{name} arrived damaged: try again")
     except (tarfile.TarError, msgspec.DecodeError, KeyError, OSError) as error:
-        raise QuorateError(f"what arrived is no whole backup ({error}): try again") from error
+        raise QuorateError(f"the downloaded backup is incomplete ({error}): try again") from error
     return manifest
 
 

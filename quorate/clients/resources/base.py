@@ -1,6 +1,6 @@
-"""What the resources of the client have in common.
+"""Base classes for the client's resources.
 
-A simple one says where it is, what is answered and what is asked for:
+A simple resource declares only its path, its response type and its request type:
 
     class Snippets(Named[SnippetView]):
         path, view, request = "snippets", SnippetView, SnippetRequest
@@ -22,17 +22,17 @@ V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 P = ParamSpec("P")
 
-FEW = 1_000  # jobs, that are dealt with at once
-MANY_SECONDS = 60.0  # for an answer about more: the cluster serves others meanwhile
+FEW = 1_000  # Bulk operations on up to this many jobs get the normal timeout.
+MANY_SECONDS = 60.0  # The timeout for larger ones, which the cluster runs in parts.
 
 
 def seconds_for(ids: Sequence[str] | None) -> float:
-    """How long to wait for an answer about these jobs; None: about all that fit."""
+    """Returns the timeout for a bulk operation on `ids`. None means all jobs matching a filter."""
     return MANY_SECONDS if ids is None or len(ids) > FEW else ATTEMPT_TIMEOUT_SECONDS
 
 
 class Resource(Generic[V]):
-    """What lies under /v1/`path`, and is shown as a `view`."""
+    """A resource at `/v1/<path>`, whose items are decoded as `view`."""
 
     path: str
     view: type[V]
@@ -41,7 +41,7 @@ class Resource(Generic[V]):
         self._transport = transport
 
     def _at(self, name: str, *verbs: str) -> str:
-        """The path of one of them. ValidationError for a name that no path can have."""
+        """Returns the URL path of one item. Raises ValidationError for an unusable name."""
         return path_of(self.path, name, *verbs)
 
     async def _ask(
@@ -56,7 +56,7 @@ class Resource(Generic[V]):
         headers: Mapping[str, str] | None = None,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> T:
-        """`Transport.request` with any encodable body; the answer as a `view`."""
+        """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
         raw = None if body is None else payloads.encode(body)
         response = await self._transport.request(
             method, path, raw, params=params, headers=headers, replayable=replayable,
@@ -70,15 +70,15 @@ class Resource(Generic[V]):
         )
 
     async def _put(self, name: str, body: object) -> V:
-        """Creates one of them, or sets all of it."""
+        """Creates or replaces an item."""
         return await self._ask(self.view, "PUT", self._at(name), body)
 
 
 class Listed(Resource[V]):
-    """A list that is asked for whole."""
+    """A resource whose items can be listed."""
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[V]:
-        """All of them, by name."""
+        """Returns all items, ordered by name."""
         return [view async for view in self._all(consistency=consistency)]
 
     def _all(self, **params: object) -> AsyncIterator[V]:
@@ -87,38 +87,38 @@ class Listed(Resource[V]):
 
 
 class Paged(Listed[V]):
-    """A list that may be too long for one answer."""
+    """A resource whose items can also be iterated page by page."""
 
     async def iterate(
         self, *, page_size: int = 500, consistency: Consistency | None = None
     ) -> AsyncIterator[V]:
-        """All of them, by name, page by page."""
+        """Yields all items, ordered by name, fetching one page at a time."""
         async for view in self._all(limit=page_size, consistency=consistency):
             yield view
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[V]:
-        """All of them, by name."""
+        """Returns all items, ordered by name."""
         return [view async for view in self.iterate(consistency=consistency)]
 
 
 class Readable(Resource[V]):
-    """Things that can be looked at one by one."""
+    """A resource whose items can be fetched by name."""
 
     async def get(self, name: str, *, consistency: Consistency | None = None) -> V:
-        """The one of this name."""
+        """Returns the item with this name."""
         return await self._get(name, consistency)
 
 
 class Deletable(Resource[V]):
-    """Things that can be deleted."""
+    """A resource whose items can be deleted."""
 
     async def delete(self, name: str) -> None:
-        """Deletes the one of this name."""
+        """Deletes the item with this name."""
         await self._transport.request("DELETE", self._at(name))
 
 
 class Settable(Protocol[P, V_co]):
-    """What is set by requests with the fields P."""
+    """The protocol that gives `Named.set` the parameters `P` of the resource's request type."""
 
     @property
     def request(self) -> Callable[P, object]: ...
@@ -126,9 +126,9 @@ class Settable(Protocol[P, V_co]):
 
 
 class Named(Listed[V], Readable[V], Deletable[V]):
-    """Things with a name: list, get, set, delete. `request` is the body of `set`, which takes its
-    fields as arguments."""
+    """A resource with `list`, `get`, `set` and `delete`. The arguments of `set` are the fields of
+    the class attribute `request`."""
 
     async def set(self: Settable[P, V], name: str, *args: P.args, **kwargs: P.kwargs) -> V:
-        """Creates it, or sets all of it."""
+        """Creates the item with this name, or replaces it entirely."""
         return await self._put(name, self.request(*args, **kwargs))

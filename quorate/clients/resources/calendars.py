@@ -1,4 +1,4 @@
-"""/v1/calendars: named days that schedules look at."""
+"""`client.calendars`: named sets of days, such as holidays, that schedules refer to."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def _days(days: Days) -> list[Any]:
 
 
 class Calendars(Readable[CalendarView], Deletable[CalendarView]):
-    """Days are dates, texts like "2026-12-25", or a mapping of them to labels. A calendar that a
-    schedule names cannot be deleted: Conflict."""
+    """Manages calendars. Days are dates, strings such as "2026-12-25", or a mapping from those to
+    labels. Deleting a calendar that a schedule uses raises Conflict."""
 
     path, view = "calendars", CalendarView
 
@@ -53,7 +53,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
         return [each async for each in items_of(self._transport, "/v1/calendars", pages, **asked)]
 
     async def create(self, name: str, days: Days = (), *, description: str = "") -> CalendarView:
-        """A new calendar. Conflict when the name is taken."""
+        """Creates a calendar. Raises Conflict if the name is taken."""
         body = CalendarRequest(name, _days(days), description)
         return await self._ask(CalendarView, "POST", "/v1/calendars", body, replayable=False)
 
@@ -83,7 +83,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
         exchange: str | None = None,
         replace: bool = False,
     ) -> CalendarView:
-        """Takes the public holidays of a country or the closing days of an exchange into the
-        calendar, which is made if need be and keeps its other days unless `replace` is set."""
+        """Imports a country's public holidays or a stock exchange's closing days. Creates the
+        calendar if necessary, and keeps its other days unless `replace` is set."""
         body = ImportRequest(name, list(years), country, subdivision, exchange, replace)
         return await self._ask(CalendarView, "POST", "/v1/calendars/import", body, replayable=False)

@@ -1,4 +1,4 @@
-"""/v1/checkins: work that runs elsewhere and tells when it has run."""
+"""`client.checkins`: heartbeat monitors for work that runs outside the cluster."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from .base import Named
 
 
 class Checkins(Named[CheckinView]):
-    """What stays away, fails or runs too long is seen here, and told by alerts on `checkins`."""
+    """Manages check-ins, which track external runs that are missing, failed or too slow. An alert
+    that watches `checkins` sends the notifications."""
 
     path, view, request = "checkins", CheckinView, CheckinRequest

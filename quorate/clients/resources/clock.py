@@ -1,4 +1,4 @@
-"""/v1/cluster/clock: which time the cluster runs at, and putting it right."""
+"""`client.clock`: inspects and corrects the cluster's time."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from .base import Resource
 
 
 class ClusterClock(Resource[ClockView]):
-    """The clock of the asked node or the leader, with what is known of the others'."""
+    """Reads the nodes' clocks, and accepts or reverts a clock jump."""
 
     path, view = "cluster/clock", ClockView
 
     async def get(self, *, consistency: Consistency | None = None) -> ClockView:
-        """The asked node's clock; with consistency "leader" the leader's."""
+        """Returns the contacted node's clock, or the leader's with consistency "leader"."""
         params = {"consistency": consistency}
         return await self._ask(ClockView, "GET", "/v1/cluster/clock", params=params)
 
     async def accept(self) -> ClockView:
-        """Follows the leader's wall clock although it jumped or the others' differ. What became due
-        through the jump starts at once; nothing happens when the clock is not refused."""
+        """Makes the cluster accept the leader's wall clock after it jumped or diverged. Jobs that
+        become due start at once. Does nothing if the clock is already accepted."""
         return await self._ask(ClockView, "POST", "/v1/cluster/clock/accept", replayable=False)
 
     async def correct(self, *, dry_run: bool = False) -> ClockCorrectionView:
-        """Sets the cluster's time, which ran ahead, back to the leader's wall clock. Schedules go
-        on from where it went wrong, delays keep what is left. `dry_run` only says what it would
-        do."""
+        """Sets the cluster's time back to the leader's wall clock after it ran ahead. Schedules
+        resume from the time of the jump, and delays keep their remaining time. `dry_run` only
+        reports the changes."""
         path, body = "/v1/cluster/clock/correct", ClockCorrectionRequest(dry_run)
         return await self._ask(ClockCorrectionView, "POST", path, body, replayable=False)

@@ -1,7 +1,7 @@
-"""Debug bundles: what every node knows of itself, in one file to look at or to send to somebody.
+"""`client.debug`: collects diagnostics from every node into one archive.
 
-Asks each node for itself, so it works without a leader; a node that does not answer is written down
-as such. What a node tells is without payloads and secrets; that is the node's own business.
+Each node is queried directly, so this works without a leader. Nodes that do not respond are listed
+in the manifest. The nodes themselves leave out payloads and secrets.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ ASKED = {
 
 @dataclass
 class NodeFiles:
-    """What one node said, by file name, and what it did not say."""
+    """One node's responses and request errors, by file name in the bundle."""
 
     url: str
     answers: dict[str, bytes] = field(default_factory=dict)
@@ -51,15 +51,17 @@ class NodeFiles:
 
 
 class DebugBundles:
-    """`client.debug`"""
+    """Creates debug bundles."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
     async def save(self, path: str | os.PathLike[str]) -> dict[str, Any]:
-        """Writes a gzipped tar file that only its owner can read; returns its manifest.
+        """Writes a debug bundle to `path` and returns its manifest.
 
-        Asks all given nodes and all members that these name. OSError when it cannot be written."""
+        The bundle is a gzipped tar file that only its owner can read. It covers the configured
+        nodes and all members that they report. Raises OSError if the file cannot be written.
+        """
         await on_loop()
         nodes = await self._collect()
         manifest = _manifest(nodes)
@@ -67,7 +69,7 @@ class DebugBundles:
         return manifest
 
     async def _collect(self) -> list[NodeFiles]:
-        """Members that are only known by name are asked once their names are known."""
+        """Queries the configured nodes, and then any further members that they report."""
         asked: dict[str, NodeFiles] = {}
         waiting = list(self._transport.nodes)
         while waiting and len(asked) < NODES_MAX:
@@ -95,7 +97,7 @@ class DebugBundles:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             node.troubles[name] = f"no answer: {masked(str(error)) or type(error).__name__}"
             return
-        node.answers[name] = bytes(body)  # a refusal, too, is an answer: /readyz says why
+        node.answers[name] = bytes(body)  # Error responses are useful too, such as that of /readyz.
         if answer.status >= 400:
             node.troubles.setdefault(name, f"status {answer.status}")
 
@@ -131,7 +133,7 @@ def _manifest(nodes: list[NodeFiles]) -> dict[str, Any]:
 
 
 def _write(path: Path, nodes: list[NodeFiles], manifest: Mapping[str, Any]) -> None:
-    """Whole or not at all. A name that is taken is written over, like any output file."""
+    """Writes the archive atomically, and replaces an existing file."""
     with NewFile(path) as new:
         with tarfile.open(fileobj=new.file, mode="w:gz") as tar:
             _add(tar, "bundle.json", msgspec.json.format(msgspec.json.encode(manifest)))

@@ -15,15 +15,15 @@ from ...wire.parsing.growing import added
 from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
 from ..views import JobView, Progress
 
-SILENT_SECONDS = 40.0  # a node says something more often
+SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
 PAUSE_SECONDS = 0.2
-PATIENCE_SECONDS = 30.0  # without any node
+PATIENCE_SECONDS = 30.0  # How long to retry while no node responds.
 CONNECTED = "connected"
 
 
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that happened. `kind` says which field tells of it: "state" (`status`, `reason`),
-    "progress", "log" (`text`), "end" (`job`, the whole of it)."""
+    """A live event of a job. `kind` determines which fields are set: "state" sets `status` and
+    `reason`, "progress" sets `progress`, "log" sets `text`, and "end" sets `job`."""
 
     kind: Literal["state", "progress", "log", "end"]
     attempt: int = 0
@@ -34,8 +34,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     job: JobView | None = None
 
 
-class _Told:
-    """What was told already: each new connection begins with everything."""
+class _Deduplicator:
+    """Filters out events that were already delivered, because each reconnect replays them."""
 
     def __init__(self) -> None:
         self._texts: dict[int, str] = {}
@@ -46,7 +46,7 @@ class _Told:
         self._here = {}
 
     def read(self, kind: str, data: bytes) -> JobEvent | None:
-        """None for what is no news, and for kinds of later releases."""
+        """Decodes an event. Returns None for a duplicate or an unknown kind."""
         if kind == "log":
             said = msgspec.json.decode(data, type=dict[str, Any])
             attempt = int(said["attempt"])
@@ -74,17 +74,17 @@ class _Told:
 
 
 async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
-    """Ends with the job. Raises as `told_of`."""
-    told = _Told()
+    """Yields a job's events without duplicates until the job ends. Raises as `told_of` does."""
+    deduplicator = _Deduplicator()
     async for kind, data in told_of(transport, job_id):
         if kind == CONNECTED:
-            told.reconnected()
-        elif (event := told.read(kind, data)) is not None:
+            deduplicator.reconnected()
+        elif (event := deduplicator.read(kind, data)) is not None:
             yield event
 
 
 class Seen:
-    """How far a reader has come."""
+    """The id of the last event that a reader received, from which a reconnect resumes."""
 
     last_id = ""
 
@@ -92,9 +92,9 @@ class Seen:
 async def told_of(
     transport: Transport, job_id: str, seen: Seen | None = None, query: str = ""
 ) -> AsyncIterator[tuple[str, bytes]]:
-    """Kind and data of each event, up to "end", and CONNECTED at each connection. With `seen`
-    that begins after the last event before, else with everything. Raises NotFound, and Unavailable
-    when no node answers for long."""
+    """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
+    each connection attempt. A connection resumes after `seen` if given, and otherwise replays all
+    events. Raises NotFound, or Unavailable after a long outage."""
     heard_at = time.monotonic()
     path = f"/v1/jobs/{quote(job_id, safe='')}/events{query}"
     timeout = aiohttp.ClientTimeout(
@@ -135,8 +135,7 @@ async def told_of(
 
 
 async def events_in(content: aiohttp.StreamReader) -> AsyncIterator[tuple[str, bytes, str]]:
-    """Server-sent events as nodes write them: kind, data and id. Without a kind there is only an id
-    to remember."""
+    """Parses server-sent events into (kind, data, id). An empty kind only advances the id."""
     rest = b""
     async for chunk in content.iter_any():
         *whole, rest = (rest + chunk).split(b"\n\n")

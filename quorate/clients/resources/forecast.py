@@ -1,4 +1,4 @@
-"""/v1/forecast: when queues are empty, and whether what runs regularly ends in time."""
+"""`client.forecasts`: predicts when queues drain and whether scheduled runs finish in time."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from .base import Resource
 
 __all__ = ["ForecastAnswer", "ForecastPool", "Forecasts", "QueueForecast", "RunForecast"]
 
-ANSWER_SECONDS = 30.0  # a busy node takes up to 20 for a forecast, and then says so
+ANSWER_SECONDS = 30.0  # A busy node gives up on a forecast after 20 seconds.
 
 
 class Forecasts(Resource[ForecastAnswer]):
-    """What the cluster expects of the next hours."""
+    """Fetches the cluster's forecast for the next hours."""
 
     path, view = "forecast", ForecastAnswer
 
@@ -26,8 +26,13 @@ class Forecasts(Resource[ForecastAnswer]):
         without: Sequence[str] = (),
         limit: int = 100,
     ) -> ForecastAnswer:
-        """With so many `workers` in all or in some `pools`, and `without` a queue, task or schedule
-        (`queue:mail`)."""
+        """Returns the forecast for the next `hours`, optionally for a what-if scenario.
+
+        Args:
+            workers: Assume this total number of workers.
+            pools: Assume these numbers of workers, by pool.
+            without: Leave out these queues, tasks or schedules, such as "queue:mail".
+        """
         asked = {
             "hours": hours,
             "workers": workers,

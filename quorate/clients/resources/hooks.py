@@ -1,4 +1,4 @@
-"""/v1/hooks: deliveries of others that start jobs."""
+"""`client.hooks`: incoming webhooks that start jobs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from .base import Named
 
 
 class Hooks(Named[HookView]):
-    """Each delivery starts its job once, however often it is sent."""
+    """Manages incoming webhooks. Each delivery starts one job, even if the sender repeats it."""
 
     path, view, request = "hooks", HookView, HookRequest

@@ -1,4 +1,4 @@
-"""/v1/jobs and /v1/dlq: jobs, and those that failed for good."""
+"""`client.jobs` and `client.dlq`: jobs and the dead-letter queue."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkReq
 
 
 def pairs_of(metadata: Mapping[str, str] | None) -> list[str] | None:
-    """As they stand in an address, where each is one text."""
+    """Encodes a metadata filter as `name:value` strings for a query string."""
     return None if metadata is None else [f"{name}:{value}" for name, value in metadata.items()]
 
 
 class Jobs(Resource[JobView]):
-    """/v1/jobs"""
+    """Reads, cancels, retries and changes jobs."""
 
     path, view = "jobs", JobView
 
     async def get(
         self, job_id: str, *, wait: float | None = None, consistency: Consistency | None = None
     ) -> JobView:
-        """A job; with `wait` (seconds) the answer comes when it is finished or time is up."""
+        """Returns a job. With `wait`, first waits up to that many seconds for it to finish."""
         params = {"wait": None if not wait else round(wait, 3), "consistency": consistency}
         return await self._ask(
             JobView, "GET", self._at(job_id), params=params, answer_seconds=10.0 + (wait or 0.0)
@@ -71,8 +71,12 @@ class Jobs(Resource[JobView]):
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> Page[JobView]:
-        """One page of jobs, newest first as the server orders them. `description`: words that are
-        in it. `key` with `name`: the job that has it, as long as it is taken."""
+        """Returns one page of matching jobs, newest first.
+
+        Args:
+            description: Words that the job's description must contain.
+            key: Together with `name`, finds the job that currently holds this unique key.
+        """
         filters = {
             "status": status,
             "queue": queue,
@@ -86,12 +90,12 @@ class Jobs(Resource[JobView]):
         return await self._ask(Page[JobView], "GET", "/v1/jobs", params={**filters, **page})
 
     async def iterate(self, **filters: Any) -> AsyncIterator[JobView]:
-        """All jobs that `list` would page through."""
+        """Yields all jobs that match the filters of `list`, across pages."""
         async for item in walk(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
 
     async def cancel(self, job_id: str) -> JobView:
-        """Cancels one job. Conflict when it is finished already."""
+        """Cancels a job. Raises Conflict if it has already finished."""
         change = self._ask(JobView, "POST", self._at(job_id, "cancel"))
         return await or_done(change, lambda: self.get(job_id), lambda job: job.status == CANCELLED)
 
@@ -104,24 +108,31 @@ class Jobs(Resource[JobView]):
         payload: Any = None,
         **changes: Unpack[SubmitOptions],
     ) -> JobView:
-        """Runs a failed job again, optionally changed; Conflict when it is no dead letter. What its
-        function had done before `from_step` is kept: see `steps`. If the function ran further steps
-        after a failed step, `failed_steps` has to say whether to "repeat" or "keep" that step."""
+        """Runs a failed job again, optionally with another payload or other options.
+
+        Args:
+            from_step: Run a durable function again from this step, keeping the earlier results.
+            failed_steps: Whether to "repeat" or "keep" a failed step. This is required if the
+                function ran further steps after it.
+
+        Raises:
+            Conflict: The job is not in the dead-letter queue.
+        """
         body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps) or None
         return await self._ask(JobView, "POST", self._at(job_id, "retry"), body, replayable=False)
 
     async def change(
         self, job_id: str, *, payload: Any = None, **changes: Unpack[SubmitOptions]
     ) -> JobView:
-        """Changes a job before it runs; what is left out stays. Conflict once it has started."""
+        """Changes the given options of a pending job. Raises Conflict once the job has started."""
         body = _changes(payload, changes) or {}
         try:
             return await self._ask(JobView, "PATCH", self._at(job_id), body)
         except Conflict as refused:
             if not refused.is_repeated:
                 raise
-            told = "an answer was lost, so it may have been changed before that"
-            raise OutcomeUnknown(f"{refused}; {told}", status=refused.status) from None
+            message = "an earlier response was lost, so the job may have been changed before that"
+            raise OutcomeUnknown(f"{refused}; {message}", status=refused.status) from None
 
     async def clone(
         self,
@@ -131,19 +142,19 @@ class Jobs(Resource[JobView]):
         payload: Any = None,
         **changes: Unpack[SubmitOptions],
     ) -> JobView:
-        """A new job like this one, optionally changed. It begins with what the other's function had
-        done before `from_step`."""
+        """Submits a copy of a job, optionally changed. With `from_step`, the copy reuses the
+        results of the original's steps before that step."""
         body = _changes(payload, changes, from_step)
         return await self._ask(JobView, "POST", self._at(job_id, "clone"), body)
 
     async def why(self, job_id: str) -> Why:
-        """What keeps the job from starting, or why it ran when it did."""
+        """Explains why a job has not started, or why it started when it did."""
         return await self._ask(Why, "GET", self._at(job_id, "why"))
 
     async def timeline(
         self, job_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[TimelineEvent]:
-        """What happened to the job, oldest first."""
+        """Returns the events in a job's life, oldest first."""
         params, path = {"consistency": consistency}, self._at(job_id, "timeline")
         return (await self._ask(Timeline, "GET", path, params=params)).events
 
@@ -154,8 +165,8 @@ class Jobs(Resource[JobView]):
         from_step: Name | None = None,
         consistency: Consistency | None = None,
     ) -> Sequence[SavedStep]:
-        """What the job's function has behind it, in the order in which it ended, and at last what
-        it waits for. With `from_step` what a retry from there would do again."""
+        """Returns a durable function's finished steps in order of completion, followed by what it
+        is waiting for. With `from_step`, returns the steps that a retry from there would repeat."""
         step = None if from_step is None else name_text(from_step)
         params = {"from_step": step, "consistency": consistency}
         path = self._at(job_id, "steps")
@@ -168,17 +179,18 @@ class Jobs(Resource[JobView]):
     async def logs(
         self, job_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[LogEntry]:
-        """The kept log of each attempt."""
+        """Returns the stored log of each attempt."""
         params, path = {"consistency": consistency}, self._at(job_id, "logs")
         return (await self._ask(Logs, "GET", path, params=params)).items
 
     async def events(self, job_id: str) -> AsyncIterator[JobEvent]:
-        """State, progress and log lines as they come, to the end of the job."""
+        """Yields status changes, progress and log lines live, until the job ends."""
         async for event in follow(self._transport, job_id):
             yield event
 
     async def result(self, job_id: str, *, consistency: Consistency | None = None) -> Any:
-        """The answer of /v1/jobs/{id}/result as it is."""
+        """Returns the parsed response of `GET /v1/jobs/{id}/result`, without waiting for the
+        job."""
         params = {"consistency": consistency}
         return await self._transport.json("GET", self._at(job_id, "result"), params=params)
 
@@ -217,7 +229,8 @@ class Jobs(Resource[JobView]):
         params: Mapping[str, Any] | None = None,
         more: Mapping[str, Any] | None = None,
     ) -> Sequence[ItemResult]:
-        """A second request would not tell what the first has done to jobs that fit a filter."""
+        """Sends a bulk operation. Retries and filtered cancellations are not resent after a lost
+        response, because a second response would omit the jobs that the first request changed."""
         chosen = None if ids is None else list(ids)
         selection = _selection(chosen, filters)
         body = payloads.encode({**msgspec.to_builtins(selection), **more} if more else selection)
@@ -236,8 +249,8 @@ class Jobs(Resource[JobView]):
 
 
 def _each_sleep_once(steps: list[SavedStep]) -> list[SavedStep]:
-    """A sleep beside other steps has a second record, which only says when the function woke up.
-    The result has that record's place and time, and the duration from the first record."""
+    """Merges the two records of a sleep that ran concurrently with other steps. The result has the
+    position and time of the wake-up record, and the duration of the first record."""
     merged: dict[bytes | int, SavedStep] = {}
     for position, step in enumerate(steps):
         key = msgspec.json.encode(step.name) if step.kind == "sleep" else position
@@ -247,7 +260,7 @@ def _each_sleep_once(steps: list[SavedStep]) -> list[SavedStep]:
 
 
 def _failed_steps(choice: str) -> dict[str, Any]:
-    """The default is left out, because nodes of earlier releases do not know the field."""
+    """Returns the `failed_steps` field. The default is omitted, because older nodes reject it."""
     return {} if choice == "refuse" else {"failed_steps": choice}
 
 
@@ -266,7 +279,7 @@ def _changes(
 
 
 class DeadLetters(Resource[JobView]):
-    """/v1/dlq: jobs that failed for good."""
+    """Manages the dead-letter queue: jobs that failed and have no retries left."""
 
     path, view = "dlq", JobView
 
@@ -279,13 +292,13 @@ class DeadLetters(Resource[JobView]):
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> Page[JobView]:
-        """One page of dead jobs."""
+        """Returns one page of dead letters."""
         filters = {"queue": queue, "name": name}
         page = {"limit": limit, "cursor": cursor, "consistency": consistency}
         return await self._ask(Page[JobView], "GET", "/v1/dlq", params={**filters, **page})
 
     async def get(self, job_id: str, *, consistency: Consistency | None = None) -> JobView:
-        """One dead job."""
+        """Returns the dead letter with this job id."""
         return await self._get(job_id, consistency)
 
     async def replay(
@@ -296,8 +309,8 @@ class DeadLetters(Resource[JobView]):
         failed_steps: FailedSteps = "refuse",
         **changes: Any,
     ) -> dict[str, Any]:
-        """Runs dead jobs again (all of them without ids), optionally changed. For `failed_steps`
-        see `Jobs.retry`."""
+        """Runs dead letters again, optionally changed. Without `ids`, replays all of them. For
+        `failed_steps`, see `Jobs.retry`."""
         chosen = None if ids is None else list(ids)
         selection = {"all": True} if chosen is None else {"ids": chosen}
         body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
@@ -307,7 +320,7 @@ class DeadLetters(Resource[JobView]):
         return dict(answer)
 
     async def purge(self, ids: Iterable[str] | None = None) -> int:
-        """Forgets dead jobs (all of them without ids); how many."""
+        """Deletes dead letters and returns their number. Without `ids`, deletes all of them."""
         chosen = None if ids is None else list(ids)
         body = PurgeRequest(all=True) if chosen is None else PurgeRequest(ids=[*chosen])
         path = "/v1/dlq/purge"

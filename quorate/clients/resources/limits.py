@@ -1,4 +1,5 @@
-"""/v1/limits: how many jobs with a key run at a time, and how fast they start."""
+"""`client.limits`: concurrency limits, rate limits and circuit breakers per key, such as
+customer."""
 
 from __future__ import annotations
 
@@ -12,14 +13,14 @@ __all__ = ["LimitView", "Limits"]
 
 
 class Limits(Paged[LimitView]):
-    """Limits of keys. Those of queues and task names: `client.queues`, `client.task_names`."""
+    """Manages limits per key. For queues and tasks, use `client.queues` and `client.task_names`."""
 
     path, view = "limits", LimitView
 
     async def get(
         self, key: str, value: str | None = None, *, consistency: Consistency | None = None
     ) -> LimitView:
-        """What is said of each value of a key, or of one."""
+        """Returns the limit that applies to each value of `key`, or the limit of one `value`."""
         return await self._ask(
             LimitView, "GET", _path(key, value), params={"consistency": consistency}
         )
@@ -36,33 +37,39 @@ class Limits(Paged[LimitView]):
         breaker: int | None = None,
         probe_seconds: float | None = None,
     ) -> LimitView:
-        """Limits the jobs of each value of a key, or of one `value`: `concurrency` run at a time,
-        and a `rate` of them starts: "100/s". Where a queue is shared by the key, the value gets
-        `weight` beside 1 of others. `breaker` and `probe_seconds` as for `TaskNames.change`. What
-        was said before is replaced."""
-        said = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds)
-        return await self._ask(LimitView, "PUT", _path(key, value), said)
+        """Replaces the limit for each value of `key`, or for one `value`.
+
+        Args:
+            concurrency: The most jobs that may run at once.
+            rate: The highest rate of job starts, such as "100/s".
+            weight: The value's share of a queue that is shared fairly by this key. The default is
+                1.
+            breaker: See `TaskNames.change`, also for `probe_seconds`.
+        """
+        body = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds)
+        return await self._ask(LimitView, "PUT", _path(key, value), body)
 
     async def pause(self, key: str, value: str, *, note: str = "") -> LimitView:
-        """Starts no more jobs with this key; what runs goes on."""
+        """Stops starting jobs with this key value. Running jobs continue."""
         return await self._post(key, value, "pause", KeyPauseRequest(note))
 
     async def resume(self, key: str, value: str) -> LimitView:
         return await self._post(key, value, "resume", {})
 
     async def open_breaker(self, key: str, value: str, *, note: str = "") -> LimitView:
-        """Holds jobs with this key back; one at a time tries, until one succeeds."""
+        """Opens the circuit breaker for this key value. Its jobs wait, except for one probe at a
+        time, until a probe succeeds."""
         return await self._post(key, value, "breaker", BreakerRequest(True, note))
 
     async def close_breaker(self, key: str, value: str) -> LimitView:
-        """Starts jobs with this key again at once."""
+        """Closes the circuit breaker, so that jobs with this key value start again at once."""
         return await self._post(key, value, "breaker", BreakerRequest(False))
 
     async def _post(self, key: str, value: str, verb: str, body: object) -> LimitView:
         return await self._ask(LimitView, "POST", f"{_path(key, value)}/{verb}", body)
 
     async def delete(self, key: str, value: str | None = None) -> None:
-        """Takes a limit away; that of the key then holds for the value, too."""
+        """Deletes a limit. A value without a limit of its own falls back to the key's limit."""
         await self._transport.request("DELETE", _path(key, value), replayable=True)
 
 

@@ -1,4 +1,4 @@
-"""/v1/locks: names that one owner at a time may have."""
+"""`client.locks`: distributed locks and semaphores with leases."""
 
 from __future__ import annotations
 
@@ -24,19 +24,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Lock", "LockHolder", "LockView", "Locks"]
 
-RENEWALS = 3  # within a time to live
-WAIT_SECONDS = 20.0  # of one blocking request
+RENEWALS = 3  # The number of renewals per lease.
+WAIT_SECONDS = 20.0  # The length of one long poll.
 
 
 class Locks(Paged[LockView], Readable[LockView]):
-    """Those that are taken or have several places; there is none that nobody has: NotFound."""
+    """Manages locks. A lock exists only while it is held or has a size above 1. `get` raises
+    NotFound for any other name."""
 
     path, view = "locks", LockView
 
     async def acquire(
         self, name: str, owner: str, *, ttl: Duration = 30, wait: Duration = 0
     ) -> LockView:
-        """Takes the lock, waiting for at most `wait`. Conflict when somebody else has it."""
+        """Acquires a lock for `ttl`. Raises Conflict if it is still held after waiting for
+        `wait`."""
         wait_seconds = to_seconds(wait)
         body = LockRequest(owner, ttl_seconds=to_seconds(ttl), wait_seconds=wait_seconds)
         answer_seconds = 10.0 + wait_seconds
@@ -45,30 +47,33 @@ class Locks(Paged[LockView], Readable[LockView]):
         )
 
     async def renew(self, name: str, owner: str, *, ttl: Duration = 30) -> LockView:
-        """A full time to live from now on. Conflict when the owner has lost it."""
+        """Extends the lease to `ttl` from now. Raises Conflict if `owner` has lost the lock."""
         return await self._put(name, LockRenewal(owner, ttl_seconds=to_seconds(ttl)))
 
     async def release(self, name: str, owner: str) -> None:
-        """Gives it to the next in its queue. Conflict when the owner does not have it."""
+        """Releases the lock to the next waiter. Raises Conflict if `owner` does not hold it."""
         try:
             await self._transport.request("DELETE", self._at(name), params={"owner": owner})
         except Conflict as refused:
-            if not refused.is_repeated:  # else the request before has released it
+            if not refused.is_repeated:  # On a retry, the first request released it.
                 raise
 
     async def resize(self, name: str, size: int) -> LockView:
-        """So many owners may have it at a time."""
+        """Sets how many owners may hold the lock at once, which makes it a semaphore."""
         return await self._ask(LockView, "PATCH", self._at(name), LockSize(size))
 
 
 class Lock:
-    """`async with app.lock("db:42") as lock:` renews the lock until the block ends; `with` does it
-    where there is no event loop.
+    """A context manager that holds and renews a lock: `async with app.lock("db:42") as lock:`.
 
-    What the lock protects should refuse a smaller `lock.fence` than it has seen: a process that
-    stood still may wake up when somebody else has the lock. If it is lost, the block is cancelled
-    and LockLost raised. A plain block is not interrupted: it may look at `lock.is_lost`, and
-    LockLost is raised at its end."""
+    If the lock is lost, an `async with` block is cancelled and LockLost is raised. A plain `with`
+    block is not interrupted, and LockLost is raised at its end.
+
+    Attributes:
+        fence: The fencing token. The protected resource should reject a smaller token than it has
+            seen, because a paused process may resume after losing the lock.
+        is_lost: Whether the lease has been lost.
+    """
 
     def __init__(
         self,
@@ -110,7 +115,8 @@ class Lock:
         return self._enter()
 
     async def _take(self, inside: asyncio.Task[object] | None) -> None:
-        """`inside` is cancelled if the lock is lost."""
+        """Acquires the lock and starts renewing it. The task `inside` is cancelled if it is
+        lost."""
         if get_context := CURRENT.get(None):
             self._owner = f"job {get_context().job_id} at {self._owner.rpartition(' ')[2]}"
         async with unless_endless(self._locks._transport, self._wait_seconds, lock=self.name):
@@ -163,18 +169,19 @@ class Lock:
                 raise LockLost(self.name) from error
 
     def _enter(self) -> Self:
-        """In the context of the block, which `_take` may not share."""
+        """Records the owner in the block's context, which may differ from the context of
+        `_take`."""
         if CURRENT.get(None) is not None:
             LOCK_OWNERS.set((*LOCK_OWNERS.get(), self._owner))
         return self
 
     def _leave(self) -> None:
-        """Without the token of `set`, as a block may end in another context than it began in."""
+        """Forgets the owner. `reset` would fail if the block ends in another context."""
         LOCK_OWNERS.set(tuple(owner for owner in LOCK_OWNERS.get() if owner != self._owner))
 
     async def _give_back(self) -> None:
         if self._renewing is not None:
             self._renewing.cancel()
         if not self.is_lost:
-            with suppress(QuorateError):  # then its time to live ends it
+            with suppress(QuorateError):  # On failure, the lease expires by itself.
                 await self._locks.release(self.name, self._owner)

@@ -12,11 +12,11 @@ from ..transport import Consistency
 from .base import Resource
 
 POLL_SECONDS = 0.1
-SILENT_S = 2.0  # a node that runs is connected by then
+SILENT_S = 2.0  # A running node connects within this time.
 
 
 class Members(Resource[MemberView]):
-    """The nodes of the cluster by their Raft addresses (host:port)."""
+    """Manages the cluster's members. A member's id is its Raft address (host:port)."""
 
     path, view = "cluster/members", MemberView
 
@@ -26,8 +26,8 @@ class Members(Resource[MemberView]):
         return (await self._ask(MembersAnswer, "GET", "/v1/cluster/members", params=params)).members
 
     async def add(self, member_id: str, *, learner: bool = False) -> Sequence[MemberView]:
-        """Lets a node in, which is (or will be) started with `--join`. Conflict when it is a member
-        already, or while another change is under way."""
+        """Adds a node that is, or will be, started with `--join`. Raises Conflict if it is already
+        a member, or if another membership change is in progress."""
         body = MemberRequest(member_id, learner)
         path = "/v1/cluster/members"
         return (await self._ask(MembersAnswer, "POST", path, body, replayable=False)).members
@@ -40,11 +40,19 @@ class Members(Resource[MemberView]):
         timeout: Duration = 60.0,
         on_risk: Callable[[HistoryAtRisk], None] | None = None,
     ) -> Sequence[MemberView]:
-        """Takes a node out for good; NotFound when it is no member.
+        """Removes a node permanently and returns the remaining members.
 
-        As long as it alone has some finished jobs, waits for the others to fetch them, and tells
-        `on_risk` how many are left. HistoryAtRisk when they come no further for `timeout`, or have
-        nobody to fetch them from. With `force` these jobs are lost instead, at once."""
+        If only this node stores some finished jobs, the call waits for other nodes to copy them.
+
+        Args:
+            force: Remove the node at once and lose those jobs.
+            timeout: How long to wait while the copying makes no progress.
+            on_risk: Called during the wait, with the error that counts the remaining jobs.
+
+        Raises:
+            NotFound: The node is not a member.
+            HistoryAtRisk: The copying has stalled or is impossible.
+        """
         params = {"force": "true"} if force else None
         least, give_up_at = -1, 0.0
         while True:
@@ -70,8 +78,8 @@ class Members(Resource[MemberView]):
         *,
         on_silence: Callable[[str], None] | None = None,
     ) -> MemberView:
-        """Returns once the member votes. NotCaughtUp after `timeout`, or at once if its disk is
-        full. `on_silence` is told once that the member cannot be reached, if that takes long."""
+        """Waits until the member is a voter. Raises NotCaughtUp after `timeout`, or at once if its
+        disk is full. `on_silence` is called once with a message if the member is unreachable."""
         begun_at = blocking.now()
         give_up_at = begun_at + to_seconds(timeout)
         while True:
@@ -87,8 +95,8 @@ class Members(Resource[MemberView]):
                 )
             if blocking.now() >= give_up_at:
                 raise NotCaughtUp(
-                    f"{member_id} does not vote yet: is it running, with an empty data folder, "
-                    "--join and --peers? Its log says more"
+                    f"{member_id} does not vote yet: check that it is running with an "
+                    "empty data folder, --join and --peers, and read its log"
                 )
             if (
                 on_silence is not None
@@ -96,8 +104,8 @@ class Members(Resource[MemberView]):
                 and blocking.now() > begun_at + SILENT_S
             ):
                 on_silence(
-                    f"{member_id} cannot be reached yet: if it does not run, its own output says "
-                    "why, e.g. that its disk is full"
+                    f"{member_id} cannot be reached yet: if it is not running, check its "
+                    "output for the reason, such as a full disk"
                 )
                 on_silence = None
             await blocking.sleep(POLL_SECONDS)
@@ -111,8 +119,8 @@ class Members(Resource[MemberView]):
         on_risk: Callable[[HistoryAtRisk], None] | None = None,
         on_silence: Callable[[str], None] | None = None,
     ) -> Sequence[MemberView]:
-        """Adds `new`, waits until it votes, removes `old` as `remove` does. Interrupted, it may be
-        called again."""
+        """Adds `new`, waits until it votes, and removes `old`. An interrupted call can be
+        repeated."""
         try:
             await self.add(new)
         except Conflict as error:

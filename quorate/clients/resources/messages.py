@@ -62,7 +62,7 @@ Recipient = Address | JobRequest
 
 
 class Messages(Resource[MessageView]):
-    """A job is named by its id, its handle or `ByKey(task, key)`."""
+    """Sends messages to jobs. Identify a job by its id, its handle or `ByKey(task, key)`."""
 
     path, view = "messages", MessageView
 
@@ -128,8 +128,8 @@ class Messages(Resource[MessageView]):
         topic: str = DEFAULT_TOPIC,
         idempotency_key: str | None = None,
     ) -> Handle[Any]:
-        """`send` to a job that is submitted unless a job has its key. Returns the handle of the job
-        that got the message."""
+        """Sends a message to the job that holds the key of `job`, and submits `job` first if there
+        is none. Returns the handle of the job that received the message."""
         sent = await self.send(job, payload, topic=topic, idempotency_key=idempotency_key)
         return Handle(self._client, sent.job_id, is_new=sent.is_new_job)
 
@@ -217,7 +217,8 @@ class Messages(Resource[MessageView]):
         return _read(payloads.encode(view.payload), returns, f"the state {name!r}")
 
     async def published(self, of: Address, name: str, *, wait: Duration | None = 0) -> StateView:
-        """`state` with the time of publication, which is None if there is no value."""
+        """Returns a published value with its publication time, which is None if there is no
+        value."""
         path = path_of("jobs", await self._job_id(of), "state", name)
         return await self._poll(
             StateView, path, wait, lambda view: view.is_final or view.published_at is not None
@@ -256,7 +257,8 @@ class Messages(Resource[MessageView]):
     async def _poll(
         self, view: type[V], path: str, timeout: Duration | None, is_done: Callable[[V], bool]
     ) -> V:
-        """The last answer: one that `is_done`, or the one after which the time was up."""
+        """Long-polls `path` until `is_done` accepts a response or time is up. Returns the last
+        one."""
         give_up_at = _give_up_at(timeout)
         with waiting_for_others():
             while True:

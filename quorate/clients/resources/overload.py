@@ -1,4 +1,4 @@
-"""/v1/cluster/overload: what the leader does less of when it has too much to do."""
+"""`client.overload`: load shedding on the leader."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ __all__ = ["Overload", "OverloadView"]
 
 
 class Overload(Resource[OverloadView]):
-    """The leader's."""
+    """Reads or overrides the leader's load-shedding stage."""
 
     path, view = "cluster/overload", OverloadView
 
     async def get(self, *, consistency: Consistency | None = "leader") -> OverloadView:
-        """What it does less of now."""
+        """Returns the current load-shedding stage and the work that it reduces."""
         params = {"consistency": consistency}
         return await self._ask(OverloadView, "GET", "/v1/cluster/overload", params=params)
 
     async def set(self, stage: int | None) -> OverloadView:
-        """Holds until another node leads; None: what is measured decides again."""
+        """Fixes the stage until the leader changes. None returns to automatic control."""
         return await self._ask(OverloadView, "POST", "/v1/cluster/overload", OverloadRequest(stage))

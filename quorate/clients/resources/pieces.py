@@ -1,4 +1,4 @@
-"""What a running job sends before it returns, as its readers get it: each piece once, in order."""
+"""Reads the stream of values that a running job sends with `ctx.send`, each once and in order."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ R = TypeVar("R")
 
 
 class Restart(msgspec.Struct, frozen=True):
-    """A step begins again, or what stands outside of steps (None): what it has sent is void."""
+    """Tells a stream's reader that `step` is running again, so its earlier values are void. A
+    `step` of None means the code outside of steps."""
 
     step: Any = None
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """No node has the next pieces any more; None: nobody knows how many."""
+    """Tells a stream's reader that values were lost. `pieces` is their number, if known."""
 
     pieces: int | None = None
 
@@ -42,8 +43,8 @@ _read_gap = msgspec.json.Decoder(Gap).decode
 
 
 class Stream(Generic[R]):
-    """Of one job; see `Handle.stream`. Another loop over it goes on where the last one was left, as
-    by `Unavailable`."""
+    """The values that one job streams; see `Handle.stream`. If a loop over the stream is
+    interrupted, for example by Unavailable, the next loop resumes at the same position."""
 
     def __init__(
         self, handle: Handle[R], transport: Transport, step: Name | None, *, only_new: bool
@@ -52,7 +53,7 @@ class Stream(Generic[R]):
         self._transport = transport
         self._query = "?pieces=new" if only_new else ""
         self._only = None if step is None else msgspec.json.encode(step)
-        self._steps: set[bytes] = set()  # that have sent what counts
+        self._steps: set[bytes] = set()  # The steps whose values the reader has received.
         self._seen = Seen()
         self._ended: JobView | None = None
         self._result: list[R] = []
@@ -68,8 +69,8 @@ class Stream(Generic[R]):
                     elif kind == "gap":
                         yield _read_gap(data)
                     elif kind in ("piece", "restart"):
-                        for told in self._read(kind, data):
-                            yield told
+                        for item in self._read(kind, data):
+                            yield item
         if self._ended is not None:
             self._result = [await self._handle.result_in(self._ended)]
 
@@ -81,7 +82,7 @@ class Stream(Generic[R]):
         if kind == "piece":
             self._steps.add(step)
             yield piece.value
-        elif step in self._steps:  # else the reader has nothing of it
+        elif step in self._steps:  # Otherwise the reader has nothing to discard.
             self._steps.discard(step)
             yield Restart(_name_in(step))
 
@@ -90,13 +91,13 @@ class Stream(Generic[R]):
         """What the task returned, once the stream has ended."""
         if not self._result:
             raise asyncio.InvalidStateError(
-                "the stream has not come to its end: read on, or await job.result()"
+                "the stream has not ended yet: read it to the end, or use `await job.result()`"
             )
         return self._result[0]
 
 
 def _name_in(step: bytes) -> Any:
-    """As the job has given it."""
+    """Decodes a step name, and restores tuples from JSON arrays."""
     return _tupled(msgspec.json.decode(step)) if step else None
 
 

@@ -1,4 +1,4 @@
-"""/v1/questions: what functions ask people."""
+"""`client.questions`: questions that durable functions ask people, such as approvals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from .base import Listed, Readable
 
 
 class Questions(Listed[QuestionView], Readable[QuestionView]):
-    """The open ones, by age. One ends with its answer, with its time or with its job."""
+    """Lists and answers open questions, ordered by age. A question closes when it is answered, when
+    it times out, or when its job ends."""
 
     path, view = "questions", QuestionView
 
@@ -26,7 +27,7 @@ class Questions(Listed[QuestionView], Readable[QuestionView]):
         page_size: int = 500,
         consistency: Consistency | None = None,
     ) -> AsyncIterator[QuestionView]:
-        """Page by page; those that the channel `to` tells of, or of one job."""
+        """Yields open questions page by page, optionally only for the channel `to` or one job."""
         params = {"to": to, "job_id": job_id, "limit": page_size, "consistency": consistency}
         async for view in self._all(**params):
             yield view
@@ -38,13 +39,17 @@ class Questions(Listed[QuestionView], Readable[QuestionView]):
         job_id: str | None = None,
         consistency: Consistency | None = None,
     ) -> Sequence[QuestionView]:
-        """All of them; those that the channel `to` tells of, or of one job."""
+        """Returns open questions, optionally only for the channel `to` or one job."""
         found = self.iterate(to=to, job_id=job_id, consistency=consistency)
         return [view async for view in found]
 
     async def answer(self, question_id: str, value: Any) -> QuestionView:
-        """The function gets it at once. ValidationError if it is of another type than expected,
-        Conflict if somebody was first."""
-        said = AnswerRequest(msgspec.Raw(payloads.encode(value)))
+        """Answers a question, which resumes the function that asked it.
+
+        Raises:
+            ValidationError: The value does not have the expected type.
+            Conflict: The question was already answered.
+        """
+        body = AnswerRequest(msgspec.Raw(payloads.encode(value)))
         path = self._at(question_id, "answer")
-        return await self._ask(QuestionView, "POST", path, said, replayable=False)
+        return await self._ask(QuestionView, "POST", path, body, replayable=False)

@@ -1,4 +1,4 @@
-"""/v1/queues and /v1/tasks: what waits, and what operators pause or bound."""
+"""`client.queues` and `client.task_names`: inspect, pause and limit queues and tasks."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 
 class Queues(Paged[QueueView], Readable[QueueView]):
-    """A queue is there from its first job on, and empty before; what is said of it stays when it
-    has no jobs."""
+    """Manages queues. Queues need not be created: an unused name reads as an empty queue. A queue
+    keeps its settings while it has no jobs."""
 
     path, view = "queues", QueueView
 
@@ -40,13 +40,19 @@ class Queues(Paged[QueueView], Readable[QueueView]):
         by_deadline: bool | UnsetType = UNSET,
         sticky_by: str | UnsetType | None = UNSET,
     ) -> QueueView:
-        """Pauses, resumes or limits a queue; what is left out stays, None takes a limit away.
+        """Changes a queue's settings. Omitted settings stay as they are, and None removes a limit.
 
-        `jobs_max` pending jobs, `concurrency` running ones, and a `rate` of starts: "100/s". The
-        values of the key `fair_by` share the queue. Beside other queues it gets `weight` times as
-        much of the workers' time. A job gets one priority more urgent for each `aging_seconds` that
-        it waits; `by_deadline` starts the earliest deadline of a priority first. Jobs with the same
-        value of the key `sticky_by` go to the same worker while it has a free slot."""
+        Args:
+            jobs_max: The most pending jobs.
+            concurrency: The most running jobs.
+            rate: The highest rate of job starts, such as "100/s".
+            fair_by: The key whose values share the queue fairly.
+            weight: The queue's share of worker time, relative to other queues.
+            aging_seconds: A job gains one priority level each time it has waited this long.
+            by_deadline: Within a priority, start the job with the earliest deadline first.
+            sticky_by: Jobs with the same value of this key go to the same worker while it has a
+                free slot.
+        """
         body = QueueChange(
             paused=_given(paused), note=_given(note), jobs_max=jobs_max, concurrency=concurrency,
             rate=rate, burst=burst, fair_by=fair_by, weight=weight, aging_seconds=aging_seconds,
@@ -55,36 +61,36 @@ class Queues(Paged[QueueView], Readable[QueueView]):
         return await self._ask(QueueView, "PATCH", self._at(name), body)
 
     async def pause(self, name: str, *, note: str | None = None) -> QueueView:
-        """Starts nothing more of the queue; what runs goes on."""
+        """Stops starting jobs from the queue. Running jobs continue."""
         return await self.change(name, paused=True, note=note)
 
     async def resume(self, name: str) -> QueueView:
         return await self.change(name, paused=False)
 
     async def purge(self, name: str) -> int:
-        """Cancels all that is pending in the queue; how many jobs that were."""
+        """Cancels all pending jobs in the queue and returns their number."""
         return (await self.purged(name)).cancelled
 
     async def purged(
         self, name: str, *, tell: Callable[[int], object] = lambda jobs: None
     ) -> PurgedQueue:
-        """As `purge`, with the id by which it can be undone. `tell` hears how many jobs are
-        cancelled so far."""
-        told = PurgedQueue(0, more=True)
-        while told.more:
-            body = PurgeQueueRequest(undo=told.undo)
+        """Purges the queue like `purge`, and also returns the undo id. `tell` is called with the
+        number of jobs cancelled so far."""
+        total = PurgedQueue(0, more=True)
+        while total.more:
+            body = PurgeQueueRequest(undo=total.undo)
             path = self._at(name, "purge")
             part = await self._ask(
                 PurgedQueue, "POST", path, body, replayable=False, answer_seconds=MANY_SECONDS
             )
-            undo = told.undo or part.undo
-            told = PurgedQueue(told.cancelled + part.cancelled, part.more, undo)
-            tell(told.cancelled)
-        return told
+            undo = total.undo or part.undo
+            total = PurgedQueue(total.cancelled + part.cancelled, part.more, undo)
+            tell(total.cancelled)
+        return total
 
 
 class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
-    """All jobs of one name, whatever their queue. The list has the tasks that are paused,
+    """Manages settings per task name, across all queues. `list` returns the tasks that are paused,
     limited or have declared options."""
 
     path, view = "tasks", TaskNameView
@@ -101,8 +107,13 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
         breaker: int | UnsetType | None = UNSET,
         probe_seconds: float | UnsetType | None = UNSET,
     ) -> TaskNameView:
-        """As `Queues.change`. After as many failures in a row as `breaker` says that mean an
-        outage, jobs are held back, and every `probe_seconds` (30) one tries."""
+        """Changes a task's settings, as `Queues.change` does for a queue.
+
+        Args:
+            breaker: Open the circuit breaker after this many consecutive failures that indicate an
+                outage.
+            probe_seconds: How often an open breaker lets one job through. The default is 30.
+        """
         body = NameChange(
             paused=_given(paused), note=_given(note), concurrency=concurrency, rate=rate,
             burst=burst, breaker=breaker, probe_seconds=probe_seconds,
@@ -110,7 +121,7 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
         return await self._ask(TaskNameView, "PATCH", self._at(name), body)
 
     async def pause(self, name: str, *, note: str | None = None) -> TaskNameView:
-        """Starts no more jobs of this name; what runs goes on."""
+        """Stops starting jobs of this task. Running jobs continue."""
         return await self._post(name, "pause", QueuePauseRequest(note))
 
     async def resume(self, name: str) -> TaskNameView:
@@ -135,11 +146,12 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
         await self._transport.request("DELETE", self._at(name, "options"))
 
     async def open_breaker(self, name: str, *, note: str = "") -> TaskNameView:
-        """Holds jobs of this name back; one at a time tries, until one succeeds."""
+        """Opens the task's circuit breaker. Its jobs wait, except for one probe at a time, until a
+        probe succeeds."""
         return await self._post(name, "breaker", BreakerRequest(True, note))
 
     async def close_breaker(self, name: str) -> TaskNameView:
-        """Starts jobs of this name again at once."""
+        """Closes the task's circuit breaker, so that its jobs start again at once."""
         return await self._post(name, "breaker", BreakerRequest(False))
 
     async def _post(self, name: str, verb: str, body: object) -> TaskNameView:

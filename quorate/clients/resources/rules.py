@@ -1,4 +1,4 @@
-"""/v1/rules: which events start which jobs."""
+"""`client.rules`: rules that start jobs when events arrive."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from .base import Named
 
 
 class Rules(Named[RuleView]):
-    """Each event starts the jobs of all rules that fit it, once."""
+    """Manages event rules. An event starts one job for each rule that matches it."""
 
     path, view, request = "rules", RuleView, RuleRequest

@@ -11,7 +11,7 @@ __all__ = ["PoolView", "Scaling"]
 
 
 class Scaling(Resource[PoolView]):
-    """As the leader sees it."""
+    """Fetches the leader's recommended number of workers for each pool."""
 
     path, view = "scaling", PoolView
 
@@ -22,7 +22,11 @@ class Scaling(Resource[PoolView]):
         target_seconds: float | None = None,
         worker_slots: int | None = None,
     ) -> Sequence[PoolView]:
-        """All pools, or one. No job shall wait for longer than the target, which the cluster has a
-        setting for. `worker_slots`: of a worker, for pools that have never had one."""
+        """Returns the recommendation for all pools, or for one `pool`.
+
+        Args:
+            target_seconds: The longest that a job should wait. Defaults to the cluster's setting.
+            worker_slots: The slots per worker to assume for pools that have never had a worker.
+        """
         asked = {"pool": pool, "target_seconds": target_seconds, "worker_slots": worker_slots}
         return (await self._ask(ScalingAnswer, "GET", "/v1/scaling", params=asked)).items

@@ -1,7 +1,7 @@
-"""/v1/schedules, and schedules declared in code that are brought to the cluster by id.
+"""`client.schedules`: manages schedules, and syncs those declared in code to the cluster.
 
-Code wins: a declared schedule whose definition differs from the stored one replaces it, with its
-history and its pause, while one that is equal is left alone.
+If a declared schedule differs from the stored one with the same id, it replaces the definition. The
+history and the paused state are kept.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ PAGE_SCHEDULES = 200
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule as declared; `options` are named as `Schedules.put` takes them."""
+    """A schedule that is declared in code. `options` are the keyword arguments of
+    `Schedules.put`."""
 
     id: str
     name: str
@@ -54,7 +55,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
     options: Mapping[str, Any] = {}
 
     def body(self) -> dict[str, Any]:
-        """The request that makes it."""
+        """Returns the body of the request that stores this schedule."""
         fields = {"name": self.name, **schedule_fields(self.options)}
         return with_payload(fields, self.payload)
 
@@ -65,7 +66,7 @@ def with_payload(fields: dict[str, Any], payload: Any) -> dict[str, Any]:
 
 
 class Schedules(Resource[ScheduleView]):
-    """/v1/schedules"""
+    """Creates, changes, triggers and inspects schedules."""
 
     path, view = "schedules", ScheduleView
 
@@ -82,8 +83,17 @@ class Schedules(Resource[ScheduleView]):
         payload: Any = msgspec.UNSET,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleView:
-        """Creates a schedule for task `name`, of a cron line, an interval, moments, or several of
-        these (`any_of`). Conflict when `id` is taken."""
+        """Creates a schedule for the task `name`. Pass exactly one trigger.
+
+        Args:
+            schedule: A cron expression.
+            every: A fixed interval.
+            at: One or more timestamps.
+            any_of: Several triggers to combine.
+
+        Raises:
+            Conflict: A schedule with this `id` exists.
+        """
         when = _when(schedule, every, every_seconds, at, any_of)
         body = schedule_fields({"name": name, "id": id, **when, **options})
         body = with_payload(body, payload)
@@ -102,9 +112,10 @@ class Schedules(Resource[ScheduleView]):
         if_version: int | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleChange:
-        """Creates the schedule or replaces its whole definition; history and pause stay.
+        """Creates a schedule or replaces its definition, keeping its history and paused state.
 
-        Conflict (code version_mismatch) when it is not at `if_version` any more."""
+        Raises Conflict (code version_mismatch) if the stored version differs from `if_version`.
+        """
         when = _when(schedule, every, None, at, any_of)
         body = with_payload(schedule_fields({"name": name, **when, **options}), payload)
         return await self._change("PUT", schedule_id, body, if_version)
@@ -116,12 +127,12 @@ class Schedules(Resource[ScheduleView]):
         if_version: int | None = None,
         **changes: Unpack[ScheduleChanges],
     ) -> ScheduleChange:
-        """Changes only what is named; None takes a field back to its default."""
+        """Changes only the given fields of a schedule. None resets a field to its default."""
         body = change_fields(changes)
         return await self._change("PATCH", schedule_id, body, if_version)
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[ScheduleView]:
-        """Every schedule."""
+        """Returns all schedules, ordered by id."""
         return [view async for view in self.iterate(consistency=consistency)]
 
     async def iterate(
@@ -135,7 +146,7 @@ class Schedules(Resource[ScheduleView]):
     async def get(
         self, schedule_id: str, *, consistency: Consistency | None = None
     ) -> ScheduleView:
-        """One schedule."""
+        """Returns the schedule with this id."""
         return await self._get(schedule_id, consistency)
 
     async def delete(self, schedule_id: str) -> None:
@@ -143,12 +154,13 @@ class Schedules(Resource[ScheduleView]):
         await self._transport.request("DELETE", self._at(schedule_id))
 
     async def pause(self, schedule_id: str, note: str | None = None) -> ScheduleView:
-        """No more runs until `resume`."""
+        """Pauses the schedule, so that it starts no runs until `resume`."""
         path = self._at(schedule_id, "pause")
         return await self._ask(ScheduleView, "POST", path, PauseRequest(note))
 
     async def resume(self, schedule_id: str) -> ScheduleResumed:
-        """Goes on with the next run after now; tells what the pause left out."""
+        """Resumes the schedule at its next future run, and reports the runs that the pause
+        skipped."""
         return await self._ask(ScheduleResumed, "POST", self._at(schedule_id, "resume"), {})
 
     async def trigger(
@@ -162,8 +174,8 @@ class Schedules(Resource[ScheduleView]):
         timeout: Duration | None = None,
         overlap: Overlap | None = None,
     ) -> str | None:
-        """Runs it now, once, perhaps with other options; the id of the job, None when `overlap`
-        (allow_all by default) makes it wait or leaves it out."""
+        """Runs the schedule once now, optionally with other options. Returns the job's id, or None
+        if the `overlap` policy (default allow_all) buffers or skips the run."""
         options = {
             "queue": queue, "priority": priority, "max_retries": max_retries, "timeout": timeout,
         }  # fmt: skip
@@ -186,7 +198,7 @@ class Schedules(Resource[ScheduleView]):
         note: str | None = None,
         dry_run: bool = False,
     ) -> Backfill:
-        """Runs the occurrences from `start` (included) until `end`; a dry run only tells them."""
+        """Runs the occurrences from `start` (inclusive) to `end`. A dry run only lists them."""
         body: dict[str, Any] = {"from": to_rfc3339(start), "to": to_rfc3339(end)}
         more = {"overlap": overlap, "per_minute": per_minute, "note": note}
         body |= {name: value for name, value in more.items() if value is not None}
@@ -198,12 +210,12 @@ class Schedules(Resource[ScheduleView]):
     async def backfills(
         self, schedule_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[BackfillProgress]:
-        """How far backfills have come."""
+        """Returns the progress of the schedule's backfills."""
         path, params = self._at(schedule_id, "backfills"), {"consistency": consistency}
         return (await self._ask(Backfills, "GET", path, params=params)).items
 
     async def stop_backfill(self, schedule_id: str, backfill_id: int) -> None:
-        """What has not started yet will not."""
+        """Stops a backfill from starting further runs."""
         await self._transport.request("DELETE", self._at(schedule_id, f"backfills/{backfill_id}"))
 
     async def next(
@@ -215,7 +227,8 @@ class Schedules(Resource[ScheduleView]):
         omitted: bool = False,
         consistency: Consistency | None = None,
     ) -> Forecast:
-        """The next runs, odd ones with their reason; `omitted` adds those that are taken out."""
+        """Returns the next runs, with a reason for each irregular one. `omitted` also includes
+        occurrences that will be skipped."""
         params = {
             "count": count,
             "after": None if after is None else to_rfc3339(after),
@@ -237,7 +250,8 @@ class Schedules(Resource[ScheduleView]):
         omitted: bool = False,
         **options: Unpack[ScheduleOptions],
     ) -> Forecast:
-        """The runs of a schedule that need not exist. `id` seeds jitter and `H`."""
+        """Returns the next runs of a definition without storing it. `id` seeds jitter and cron's
+        `H`."""
         when = _when(schedule, every, None, at, any_of)
         body = schedule_fields({"id": id, **when, **options})
         more = {
@@ -256,7 +270,8 @@ class Schedules(Resource[ScheduleView]):
         after: Moment | None = None,
         **changes: Unpack[ScheduleChanges],
     ) -> ScheduleDiff:
-        """What `change` with the same arguments would do to the next runs."""
+        """Returns how `change` with these arguments would alter the next runs, without applying
+        it."""
         params = {"count": count, "after": None if after is None else to_rfc3339(after)}
         path, body = self._at(schedule_id, "diff"), change_fields(changes)
         return await self._ask(ScheduleDiff, "POST", path, body, params=params)
@@ -270,7 +285,8 @@ class Schedules(Resource[ScheduleView]):
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> Page[JobView]:
-        """Its jobs, newest first; with `nominal` those of one occurrence."""
+        """Returns a page of the schedule's jobs, newest first. `nominal` selects the occurrence
+        that was planned for that time."""
         params = {
             "nominal": None if nominal is None else to_rfc3339(nominal),
             "limit": limit,
@@ -286,19 +302,19 @@ class Schedules(Resource[ScheduleView]):
         limit: int | None = None,
         consistency: Consistency | None = None,
     ) -> Sequence[ScheduleEvent]:
-        """What happened to it, newest first: launches, and everything that was left out and why."""
+        """Returns the schedule's events, newest first, including skipped runs and their reasons."""
         params = {"limit": limit, "consistency": consistency}
         path = self._at(schedule_id, "timeline")
         return (await self._ask(ScheduleTimeline, "GET", path, params=params)).events
 
     async def ensure(self, spec: ScheduleSpec) -> ScheduleView:
-        """Makes the stored schedule equal to the declared one (see the module's rule)."""
+        """Creates or updates the stored schedule so that it matches `spec`."""
         return await self._change("PUT", spec.id, spec.body(), None)
 
     async def _change(
         self, method: str, schedule_id: str, body: Any, if_version: int | None
     ) -> ScheduleChange:
-        # A repetition of a conditional change would be refused for the version it made itself.
+        # A conditional change is not resent, because it would conflict with its own first attempt.
         headers = None if if_version is None else {"If-Match": f'"{if_version}"'}
         return await self._ask(
             ScheduleChange, method, self._at(schedule_id), body,
@@ -313,7 +329,7 @@ def _when(
     at: Any,
     any_of: Sequence[Trigger] | None,
 ) -> dict[str, Any]:
-    """The trigger among the arguments; ValueError unless it is exactly one."""
+    """Returns the one trigger argument that is set. Raises ValueError for none or several."""
     given = {
         "schedule": schedule, "every": every, "every_seconds": every_seconds, "at": at,
         "any_of": any_of,

@@ -13,8 +13,8 @@ __all__ = ["SecretView", "Secrets"]
 
 
 class Secrets(Listed[SecretView], Deletable[SecretView]):
-    """Workers get them with the jobs that refer to them, and keep them out of what they report.
-    Jobs that refer to a deleted one fail."""
+    """Manages secrets. A worker receives a secret with each job that refers to it, and masks the
+    value in its reports. Jobs that refer to a deleted secret fail."""
 
     path, view = "secrets", SecretView
 

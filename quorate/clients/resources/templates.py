@@ -1,4 +1,4 @@
-"""/v1/templates: jobs, schedules and workflows that are defined once, in versions."""
+"""`client.templates`: versioned, parameterised definitions of jobs, schedules and workflows."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 CREATED = 201
 
-ACTIVATION_SECONDS = 60.0  # thousands of jobs may follow
+ACTIVATION_SECONDS = 60.0  # An activation may update thousands of jobs.
 
 
 class Templates(Named[TemplateView]):
@@ -65,28 +65,28 @@ class Templates(Named[TemplateView]):
         draft: bool = False,
         if_version: int | None = None,
     ) -> TemplateView:
-        """Stores what makes a job, schedule or workflow, with `{"$param": "day"}` where a value
-        goes, and uses it from now on; a `draft` only later."""
-        said = {
+        """Stores a new version of a template and activates it, unless it is a `draft`. In the
+        definition, `{"$param": "day"}` stands for the value of the parameter `day`."""
+        fields = {
             "job": job, "schedule": schedule, "workflow": workflow, "parameters": parameters,
             "description": description, "reason": reason, "draft": draft, "if_version": if_version,
         }  # fmt: skip
-        return await self._put(name, {k: v for k, v in said.items() if v is not None})
+        return await self._put(name, {k: v for k, v in fields.items() if v is not None})
 
     async def version(self, name: str, version: int | str) -> TemplateView:
-        """One version, by its number or a tag."""
+        """Returns one version of a template, by number or tag."""
         return await self._ask(
             TemplateView, "GET", self._at(name), params={"version": str(version)}
         )
 
     async def history(self, name: str) -> TemplateHistory:
-        """Its versions, and when each was used: the newest first."""
+        """Returns a template's versions and activations, newest first."""
         return await self._ask(TemplateHistory, "GET", self._at(name, "history"))
 
     async def diff(
         self, name: str, before: int | str | None = None, after: int | str | None = None
     ) -> TemplateDiff:
-        """What is different between two versions: the one before the active one, and that."""
+        """Compares two versions. By default, compares the active version with its predecessor."""
         params = {"before": before, "after": after}
         return await self._ask(TemplateDiff, "GET", self._at(name, "diff"), params=params)
 
@@ -97,14 +97,14 @@ class Templates(Named[TemplateView]):
     async def compare(
         self, digests: Mapping[str, str], *, source: str | None = None
     ) -> ComparedTemplates:
-        """Which of them are not stored like this, by the digests of their content. `source`: an
-        application; compared is what that has brought last."""
+        """Finds the templates whose stored content differs from `digests` (name -> digest). With
+        `source`, compares against the content that this application last declared."""
         body = CompareRequest(dict(digests), source)
         return await self._ask(ComparedTemplates, "POST", "/v1/templates/compare", body)
 
     async def bring(self, name: str, content: bytes, source: str) -> TemplateView:
-        """Stores what an application declares. What it has brought last changes nothing when it
-        comes again, whatever version is used by now."""
+        """Stores a template that the application `source` declares. Declaring the same content
+        again changes nothing, even if another version was activated since."""
         body = {**msgspec.json.decode(content), "source": source}
         return await self._put(name, body)
 
@@ -118,9 +118,11 @@ class Templates(Named[TemplateView]):
         pending: bool = False,
         replay_failed: bool = False,
     ) -> ActivatedTemplate:
-        """`activate`, without a version of the one that was used before: called twice, it goes back
-        by two. Conflict if there is none. It restores parameters and options, never the code of a
-        task."""
+        """Activates `version`, by default the previously active one. Calling it twice goes back two
+        versions. It restores parameters and options, never the code of a task.
+
+        Raises Conflict if there is no earlier version.
+        """
         if version is None:
             history = await self.history(name)
             version = version_before(history)
@@ -131,7 +133,8 @@ class Templates(Named[TemplateView]):
                     "deploy the earlier release of its workers"
                 )
             if_version = if_version or history.activations[0].version
-        elif if_version is None:  # else a repeated request would take back what others do meanwhile
+        # Without it, a resent request could revert somebody else's change.
+        elif if_version is None:
             if_version = (await self.get(name)).active_version or None
         return await self.activate(
             name, version, reason=reason, if_version=if_version, pending=pending,
@@ -139,7 +142,7 @@ class Templates(Named[TemplateView]):
         )  # fmt: skip
 
     async def delete(self, name: str, *, if_version: int | None = None) -> None:
-        """Deletes it; what was made of it stays."""
+        """Deletes a template. Jobs, schedules and workflows created from it remain."""
         params = {"if_version": if_version}
         await self._transport.request("DELETE", self._at(name), params=params)
 
@@ -153,16 +156,22 @@ class Templates(Named[TemplateView]):
         pending: bool = False,
         replay_failed: bool = False,
     ) -> ActivatedTemplate:
-        """Uses this version from now on, by its number or a tag. `pending`: for what waits, too;
-        `replay_failed`: and for the jobs that have failed since it was replaced. Conflict if
-        somebody has chosen another version before all have followed."""
+        """Makes a version the active one, by number or tag.
+
+        Args:
+            pending: Also apply the version to pending jobs.
+            replay_failed: Also replay the jobs that failed since this version was replaced.
+
+        Raises:
+            Conflict: Another version was activated before all jobs were updated.
+        """
         body = ActivateRequest(version, reason, if_version, pending, replay_failed)
-        told = part = await self._activate(name, body)
+        total = part = await self._activate(name, body)
         while part.more:
-            rest = ActivateRequest(told.version, reason, told.version, pending, replay_failed)
+            rest = ActivateRequest(total.version, reason, total.version, pending, replay_failed)
             part = await self._activate(name, rest)
-            told = with_more(told, part)
-        return told
+            total = with_more(total, part)
+        return total
 
     async def _activate(self, name: str, body: ActivateRequest) -> ActivatedTemplate:
         return await self._ask(
@@ -171,17 +180,17 @@ class Templates(Named[TemplateView]):
         )  # fmt: skip
 
     async def tag(self, name: str, tag: str, version: int | str) -> TemplateView:
-        """Lets a tag stand for a version, which is kept as long as it does."""
+        """Points a tag at a version. A tagged version is never pruned."""
         return await self._ask(
             TemplateView, "PUT", self._at(name, "tags", tag), TagRequest(version)
         )
 
     async def untag(self, name: str, tag: str) -> None:
-        """Takes a tag away."""
+        """Deletes a tag."""
         await self._transport.request("DELETE", self._at(name, "tags", tag))
 
     async def share(self, name: str, *tenants: str) -> TemplateView:
-        """These tenants may use it, and no others; `*`: all."""
+        """Replaces the list of tenants that may use the template. "*" means all tenants."""
         body = ShareRequest([*tenants])
         return await self._ask(TemplateView, "PUT", self._at(name, "sharing"), body)
 
@@ -192,7 +201,7 @@ class Templates(Named[TemplateView]):
         *,
         version: int | str | None = None,
     ) -> FilledAnswer:
-        """What it makes of these values; nothing is submitted."""
+        """Returns the template filled in with `parameters`, without submitting anything."""
         body = FillRequest(dict(parameters or {}), version)
         return await self._ask(FilledAnswer, "POST", self._at(name, "preview"), body)
 
@@ -206,8 +215,8 @@ class Templates(Named[TemplateView]):
         run_at: datetime | None = None,
         delay: Duration | None = None,
     ) -> Handle[Any] | Any:
-        """Makes of it what it is for: a job, whose handle is returned, or a workflow, whose run is,
-        or a schedule, which is. `Any`, as the cluster knows which."""
+        """Fills in the template and submits it. Returns a `Handle` for a job, a `Run` for a
+        workflow, or a `ScheduleView` for a schedule."""
         body = FillRequest(
             dict(parameters or {}), version, key, run_at,
             None if delay is None else to_seconds(delay),

@@ -1,4 +1,4 @@
-"""/v1/undo: what was done to many things, taken back within an hour."""
+"""`client.undo`: reverts a bulk operation, such as a purge, within an hour."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ __all__ = ["TakeBackAnswer", "Undo", "UndoableView"]
 
 
 class Undo(Resource[UndoableView]):
-    """Each command that does something to many answers the id of its undo."""
+    """Lists and reverts bulk operations. Each bulk operation returns its undo id."""
 
     path, view = "undo", UndoableView
 
     async def list(self) -> Sequence[UndoableView]:
-        """What can be taken back, newest first."""
+        """Returns the operations that can still be undone, newest first."""
         return (await self._ask(Items[UndoableView], "GET", "/v1/undo")).items
 
     async def run(
@@ -27,8 +27,8 @@ class Undo(Resource[UndoableView]):
         dry_run: bool = False,
         tell: Callable[[int], object] = lambda jobs: None,
     ) -> TakeBackAnswer:
-        """Takes it back. What somebody has touched since stays as it is, and is named. `tell` hears
-        how many jobs are back so far."""
+        """Reverts an operation. Items that were changed since are left alone and listed in the
+        result. `tell` is called with the number of jobs restored so far."""
         while True:
             body = TakeBackRequest(dry_run=dry_run)
             answer = await self._ask(

@@ -1,4 +1,4 @@
-"""/v1/workers: who runs jobs."""
+"""`client.workers`: the workers that are registered with the cluster."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from .base import Listed
 
 
 class Workers(Listed[WorkerView]):
-    """/v1/workers"""
+    """Lists, drains and removes workers."""
 
     path, view = "workers", WorkerView
 
     async def get(self, worker_id: str, *, consistency: Consistency | None = None) -> WorkerView:
-        """One worker."""
+        """Returns the worker with this id."""
         return await self._get(worker_id, consistency)
 
     async def releases(self) -> Sequence[ReleaseView]:
-        """How many workers are of each release of the code, and how many jobs wait for it."""
+        """Returns the number of workers and of waiting jobs for each release of the user's code."""
         return (await self._ask(ReleasesAnswer, "GET", self._at("releases"))).items
 
     async def drain(self, worker_id: str) -> Any:
-        """Lets the worker finish what it runs and leave."""
+        """Tells a worker to finish its running jobs and then exit."""
         return await self._transport.json("POST", self._at(worker_id, "drain"))
 
     async def release(
         self, pool: str, count: int | None = None, *, keep: int | None = None
     ) -> Sequence[ReleasedView]:
-        """Lets so many workers of a pool finish and leave, those that lose least; who they are.
-        With `keep` all but so many, and those that were leaving before are told again."""
+        """Drains `count` workers of a pool, choosing those with the least work to lose, and returns
+        them. With `keep`, drains all but that many, and also returns those already draining."""
         body = PoolReleaseRequest(pool, count, keep)
         again = keep is not None
         return (

@@ -1,4 +1,4 @@
-"""/v1/events: what steps of workflows wait for."""
+"""`client.events`: named events that workflow steps and durable functions wait for."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ __all__ = ["Events", "SentEvent"]
 
 
 class Events(Resource[SentEvent]):
-    """/v1/events"""
+    """Sends named events to the cluster."""
 
     path, view = "events", SentEvent
 
     async def send(
         self, name: str, payload: Any = UNSET, *, ttl: Duration | None = None
     ) -> SentEvent:
-        """Every step that waits for this event returns `payload`, and so does each that begins to
-        wait within `ttl` (a day, at most 90). Durable functions get every event since their job was
-        created. The event takes effect once, also if the request has to be repeated."""
+        """Sends an event. It takes effect once, even if the request is retried.
+
+        Each workflow step that waits for the event, now or within `ttl` (default one day, at most
+        90), returns `payload`. A durable function receives every event sent since its job was
+        created.
+        """
         body = EventRequest(payload)
         if ttl is not None:
             body.ttl_seconds = to_seconds(ttl)

@@ -1,4 +1,4 @@
-"""/v1/workflows: graphs of jobs, and what has become of their steps."""
+"""`client.workflows` and `Run`: submit and follow workflows, which are DAGs of jobs."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ __all__ = [
     "Workflows",
 ]
 
-WAIT_SECONDS = 20.0  # of one blocking request
+WAIT_SECONDS = 20.0  # The length of one long poll.
 
 
 class Workflows(Resource[WorkflowView]):
-    """/v1/workflows"""
+    """Submits, reads and controls workflows."""
 
     path, view = "workflows", WorkflowView
 
@@ -85,9 +85,15 @@ class Workflows(Resource[WorkflowView]):
         keys: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> WorkflowView:
-        """A workflow of steps as the API takes them. With a `key` that is taken, the one that has
-        it, until `key_ttl` after its end. `priority` and `keys` are those of its jobs, unless a
-        step says otherwise. What has not ended within `timeout` fails."""
+        """Submits a workflow whose `steps` are in the format of the HTTP API.
+
+        Args:
+            key: A unique key. If another workflow holds it, that workflow is returned instead.
+            key_ttl: How long the workflow holds its key after it ends.
+            priority: The default priority of its jobs.
+            keys: The default limit keys of its jobs.
+            timeout: The time after which an unfinished workflow fails.
+        """
         graph: Any = await self._large.steps(list(steps))
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
         if priority is not None or comes_first():
@@ -111,12 +117,12 @@ class Workflows(Resource[WorkflowView]):
         except ValidationError as error:
             if not is_about_trace(error):
                 raise
-        body.traceparent = None  # of which nodes of an earlier release do not know
+        body.traceparent = None  # Older nodes reject this field.
         return await self._transport.request("POST", "/v1/workflows", payloads.encode(body))
 
     async def _repeat(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
-        """What a job had started and has failed goes on, or begins anew if it is forgotten."""
-        with suppress(Conflict):  # somebody else was faster
+        """Retries a failed child workflow, or submits it anew if the cluster has forgotten it."""
+        with suppress(Conflict):  # Somebody else has already retried it.
             try:
                 return await self.retry(view.id)
             except NotFound:
@@ -133,7 +139,7 @@ class Workflows(Resource[WorkflowView]):
     async def get(
         self, workflow_id: str, *, wait: float | None = None, consistency: Consistency | None = None
     ) -> WorkflowView:
-        """A workflow; with `wait` (seconds) the answer comes when it is over or time is up."""
+        """Returns a workflow. With `wait`, first waits up to that many seconds for it to finish."""
         params = {"wait": None if not wait else round(wait, 3), "consistency": consistency}
         path, answer_seconds = self._at(workflow_id), 10.0 + (wait or 0.0)
         return await self._ask(
@@ -160,12 +166,13 @@ class Workflows(Resource[WorkflowView]):
             yield item
 
     async def cancel(self, workflow_id: str) -> WorkflowView:
-        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        """Cancels the workflow's jobs and runs the undo (compensation) of its completed steps.
+        Raises Conflict if it has finished."""
         change = self._act(workflow_id, "cancel", {}, replayable=True)
         return await or_done(change, lambda: self.get(workflow_id), _is_cancelled)
 
     async def pause(self, workflow_id: str) -> WorkflowView:
-        """None of its jobs are submitted any more; those that were go on."""
+        """Stops the workflow from submitting further jobs. Jobs already submitted continue."""
         return await self._act(workflow_id, "pause", {}, replayable=True)
 
     async def resume(self, workflow_id: str) -> WorkflowView:
@@ -173,7 +180,8 @@ class Workflows(Resource[WorkflowView]):
         return await self._act(workflow_id, "resume", {}, replayable=True)
 
     async def retry(self, workflow_id: str, *, failed_only: bool = True) -> WorkflowView:
-        """Runs again what did not complete and what depends on it, or everything."""
+        """Reruns the steps that did not complete and their dependents, or all steps if
+        `failed_only` is False."""
         return await self._act(workflow_id, "retry", WorkflowRetryRequest(failed_only))
 
     async def _act(
@@ -184,18 +192,18 @@ class Workflows(Resource[WorkflowView]):
 
 
 def _is_cancelled(view: WorkflowView) -> bool:
-    """Perhaps what has completed is being undone."""
+    """Returns whether the workflow was cancelled, even if its compensations are still running."""
     return view.status == "cancelled" or (view.reason or "").startswith("cancelled")
 
 
 def _held_back(view: WorkflowView) -> str:
-    """Which of its steps cannot begin, and by what."""
+    """Describes up to three blocked steps, for a timeout message."""
     held = [step for step in view.steps if step.status == "running" and step.reason]
     return "".join(f"; step {step.id} waits: {step.reason}" for step in held[:3])
 
 
 class Run:
-    """One submitted workflow: its id and the ways to follow it."""
+    """A reference to a submitted workflow, with methods to wait for it and control it."""
 
     __slots__ = ("_left", "_workflows", "id")
 
@@ -204,29 +212,35 @@ class Run:
     ) -> None:
         self._workflows = workflows
         self.id = workflow_id
-        # What the submission was told of a run that only its key remembers.
+        # The submission's response, if the cluster remembers only the workflow's key.
         self._left = begun if begun is not None and begun.is_forgotten else None
 
     def __repr__(self) -> str:
         return f"<Run of workflow {self.id}>"
 
     async def view(self) -> WorkflowView:
-        """The workflow as it is now."""
+        """Fetches the workflow's current state."""
         return self._left or await self._workflows.get(self.id)
 
     async def cancel(self) -> WorkflowView:
-        """Stops its jobs; what has completed is undone. Conflict when it is over."""
+        """Cancels the workflow's jobs and runs the undo (compensation) of its completed steps.
+        Raises Conflict if it has finished."""
         return await self._workflows.cancel(self.id)
 
     async def retry(self, *, failed_only: bool = True) -> WorkflowView:
-        """Runs again what did not complete and what depends on it, or everything."""
+        """Reruns the steps that did not complete and their dependents, or all steps if
+        `failed_only` is False."""
         return await self._workflows.retry(self.id, failed_only=failed_only)
 
     async def wait(self, timeout: Duration | None = None) -> WorkflowView:
-        """The workflow once it is over, whatever its end. ResultTimeout after `timeout`.
+        """Waits until the workflow has finished, successfully or not, and returns it.
 
-        A job that waits without a timeout for a workflow which needs its own end, or what it holds
-        until then, gets Deadlock, or TooManyWaiting."""
+        Raises:
+            ResultTimeout: The workflow has not finished within `timeout`.
+            Deadlock: The caller is a job without a timeout, and the workflow depends on the caller
+                or on something that it holds.
+            TooManyWaiting: The caller is a job, and waiting jobs occupy all capacity.
+        """
         transport = self._workflows._transport
         with waiting_for_others(), awaited(self._workflows._cancel_all, self.id):
             try:
@@ -253,9 +267,13 @@ class Run:
                 raise ResultTimeout(f"workflow {self.id} is still {view.status}{_held_back(view)}")
 
     async def result(self, timeout: Duration | None = None) -> Any:
-        """What the last step returned; of several that nothing followed, a dict by step.
+        """Waits for the workflow and returns its last step's result. If there are several final
+        steps, returns a dict of results by step id.
 
-        Raises WorkflowFailed for another end than completed, ResultTimeout after `timeout`."""
+        Raises:
+            WorkflowFailed: The workflow ended without completing.
+            ResultTimeout: The workflow has not finished within `timeout`.
+        """
         view = await self.wait(timeout)
         if view.status != "completed":
             raise WorkflowFailed(view.reason or f"workflow {self.id} {view.status}", view.id)

@@ -1,7 +1,8 @@
-"""Text that a task produced, made fit for every place it goes to.
+"""Makes text from tasks safe to encode and log: escapes invalid Unicode and masks secrets.
 
-Python keeps bytes that are no UTF-8 (a file name, the output of an old program) as lone surrogates.
-No encoder takes those, so they are written out: "\\udce9" becomes six characters.
+Python represents bytes that are not UTF-8, for example in a file name, as lone surrogates. Encoders
+reject those, so `safe` escapes them: "\\udce9" becomes six characters. `masking.Mask` hides
+secrets, and `hidden_records` applies the masks to logging.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 
 
 def safe(text: str) -> str:
-    """The same text; what UTF-8 cannot hold is escaped as Python shows it."""
+    """Returns `text` with its lone surrogates replaced by backslash escapes."""
     if text.isascii():
         return text
     try:
@@ -25,8 +26,8 @@ def safe(text: str) -> str:
 
 
 def logged_text(make: Callable[[], str], message: object, arguments: object) -> str:
-    """What a call of `logging` says. Where `make` fails, `logging` itself complains of it when it
-    writes the record, and the caller goes on: so it has to be here."""
+    """Formats a log message with `make`, and falls back to the raw message and arguments. Like
+    `logging` itself, it never raises for a bad format string."""
     for each in (make, lambda: f"{message} {arguments}", lambda: str(message)):
         with suppress(Exception):
             return each()
@@ -34,13 +35,13 @@ def logged_text(make: Callable[[], str], message: object, arguments: object) -> 
 
 
 def print_any_text() -> None:
-    """From now on `print` takes such text, too: a job does not fail because it names a file."""
+    """Makes stdout escape unencodable characters, so that `print` cannot fail a job."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def safe_parts(value: Any) -> Any:
-    """The same for every text in a value made of lists, dicts and plain values."""
+    """Applies `safe` to every string in nested lists, tuples and dicts."""
     if isinstance(value, str):
         return safe(value)
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Keeps the secrets that jobs were given out of what this process logs, whoever writes it."""
+"""Masks the secrets of jobs in everything that this process logs, including libraries' logs."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ _masks: list[weakref.ref[Mask]] = []
 
 
 def hide_in_records(mask: Mask) -> None:
-    """What it knows, and what it learns, as long as anybody has it."""
+    """Registers a mask for log records. It applies until it is garbage-collected."""
     _masks[:] = [each for each in _masks if each() is not None] + [weakref.ref(mask)]
 
 
-def _knowing() -> list[Mask]:
+def _active_masks() -> list[Mask]:
     masks = (each() for each in tuple(_masks))
     return [mask for mask in masks if mask is not None and mask.knows_any]
 
 
 def text_of_record(record: logging.LogRecord) -> str:
-    """Its message, whatever is in it."""
+    """Returns a record's formatted message, without raising if formatting fails."""
     return logged_text(record.getMessage, record.msg, record.args)
 
 
 def trace_of_record(record: logging.LogRecord) -> str:
-    """Of the exception that it has; "" where Python cannot show that."""
+    """Returns a record's traceback, or an empty string if it has none that can be formatted."""
     if record.exc_info and record.exc_info[0] is not None:
         with suppress(Exception):
             return _formatter.formatException(record.exc_info)
@@ -38,20 +38,20 @@ def trace_of_record(record: logging.LogRecord) -> str:
 
 
 def hide(record: logging.LogRecord) -> None:
-    """Changes a record that has a secret in its message or its traceback, and no other."""
-    for mask in _knowing():
+    """Masks secrets in a log record's message and traceback, in place."""
+    for mask in _active_masks():
         text = text_of_record(record)
         if (shown := mask(text)) != text:
             record.msg, record.args = shown, ()
         if record.exc_info and record.exc_info[0] is not None:
             trace = record.exc_text or trace_of_record(record)
             if (shown := mask(trace)) != trace:
-                record.exc_text = shown  # which handlers write in place of the exception
+                record.exc_text = shown  # Handlers print this instead of formatting the exception.
 
 
 def hide_in_json(line: bytes) -> bytes:
-    """The same for a record as JSON, whose fields are known only there."""
-    for mask in _knowing():
+    """Masks secrets in a JSON log line, including its extra fields."""
+    for mask in _active_masks():
         text = line.decode()
         if mask(text) != text:
             line = mask.json(line)
@@ -59,16 +59,15 @@ def hide_in_json(line: bytes) -> bytes:
 
 
 def hide_in_text(text: str) -> str:
-    """The same for what a job prints."""
-    for mask in _knowing():
+    """Masks secrets in plain text, such as a job's printed output."""
+    for mask in _active_masks():
         text = mask(text)
     return text
 
 
 def hide_in(event: Any) -> Any:
-    """The same for what error trackers get: texts in mappings and lists, and `vars`, which a
-    function had and may be anything."""
-    return _hidden(event) if _knowing() else event
+    """Masks secrets in an error tracker's event, including the local variables under `vars`."""
+    return _hidden(event) if _active_masks() else event
 
 
 def _hidden(value: Any) -> Any:
@@ -83,7 +82,7 @@ def _hidden(value: Any) -> Any:
 
 
 def _shown(value: Any) -> Any:
-    """Itself, if nothing is to be hidden in how it looks."""
+    """Returns `value`, or its masked `repr` if that contains a secret."""
     try:
         text = repr(value)
     except Exception:

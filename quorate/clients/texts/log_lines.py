@@ -1,4 +1,4 @@
-"""How the log of a worker looks: lines of text, or a JSON object a line with its time in UTC."""
+"""The worker's log formats: plain text, or one JSON object per line with a UTC timestamp."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from . import safe_parts
 from .hidden_records import hide_in_json
 
 TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-# What every record has; the rest was given by `extra=`.
+# The standard attributes of a record. All others come from `extra=`.
 USUAL = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
 class JsonLines(logging.Formatter):
-    """The fields that log collectors look for, and those of `extra=` beside them."""
+    """Formats log records as JSON with time, level, logger, message and the fields of `extra=`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """One line, whatever the message."""
+        """Returns the record as a single line of JSON, with secrets masked."""
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         line: dict[str, Any] = {
             "time": time.replace("+00:00", "Z"),
@@ -43,7 +43,7 @@ class JsonLines(logging.Formatter):
 
 
 def configure(level: int | str, *, is_json: bool) -> None:
-    """For a program of ours; what its application has configured stays."""
+    """Sets up logging for a Quorate program, unless the application has already configured it."""
     lines = logging.StreamHandler(sys.stderr)
     lines.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
     if is_json:
@@ -52,5 +52,5 @@ def configure(level: int | str, *, is_json: bool) -> None:
 
 
 def is_json() -> bool:
-    """Whether this process writes such lines."""
+    """Returns whether the root logger writes JSON lines."""
     return any(isinstance(each.formatter, JsonLines) for each in logging.getLogger().handlers)

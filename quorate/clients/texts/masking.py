@@ -1,7 +1,7 @@
-"""Shows addresses without the credentials in them, in whatever text they stand.
+"""Masks credentials in URLs, and the values of secrets, in arbitrary text.
 
-Nodes may stand behind a proxy that asks for a password, and jobs may request a signed address: all
-of it ends up in errors and logs, which are read by more people than the address was given to.
+Proxy passwords and presigned URLs would otherwise end up in errors and logs, which many people can
+read.
 """
 
 import re
@@ -14,7 +14,7 @@ from .secret_forms import PIECE_CHARACTERS, forms_of
 
 HIDDEN = "(hidden)"
 
-# As `cluster.settings.masking` has them, where they are explained.
+# `cluster.settings.masking` has the same patterns and explains them.
 USER = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
 _USER = re.compile(rf"(?<=://){USER}")
 _PARAMETER = re.compile(
@@ -25,40 +25,44 @@ _PARAMETER = re.compile(
 
 
 def masked(text: str) -> str:
-    """Who one is, and parameters that sound like a secret, are hidden in all addresses."""
+    """Hides the user, the password and secret-looking query parameters of every URL in `text`."""
     if "://" not in text:
         return text
     return _PARAMETER.sub(rf"\g<1>{HIDDEN}", _USER.sub(f"{HIDDEN}@", text))
 
 
 def without_user(url: str) -> str:
-    """The address itself: two that differ in this alone lead to the same node."""
+    """Removes the user and password from a URL, so that URLs of the same node compare equal."""
     return _USER.sub("", url)
 
 
 SECRETS_MAX = 1_000  # the oldest are forgotten
-FEW = 100  # beginnings of secrets: each is looked for, else each place of the text is looked at
+FEW = 100  # Up to this many prefixes are searched one by one. With more, the text is scanned.
 
 
 class Mask:
-    """Keeps secrets out of what jobs say, in every usual form. `knows_any` is False at first. One
-    thread adds to it, and any may ask: what is looped over here is copied before."""
+    """Hides known secrets in text, in all their common encodings.
+
+    One thread may add secrets while other threads mask text, so loops iterate over copies.
+    """
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         self._secrets: dict[str, None] = {}
-        self.knows_any = False  # asked for each job that ends
+        self.knows_any = False  # Whether any secret was added. It is read for each finished job.
         self._longest = 0
-        # What is looked for, by its first characters and by its last ones. Looking for all of them
-        # at each place, as a regular expression does, takes seconds where there are hundreds.
+        # The strings to hide, indexed by prefix and by suffix. A regular expression with hundreds
+        # of alternatives would take seconds.
         self._starts: dict[str, dict[str, None]] = {}
         self._ends: dict[str, dict[str, None]] = {}
-        self._sizes: dict[str, list[int]] = {}  # of those in `_starts`, the longest first
+        # The lengths of the strings in `_starts`, longest first.
+        self._sizes: dict[str, list[int]] = {}
         self.add(secrets)
 
     def add(self, secrets: Iterable[str]) -> None:
-        """From now on these, too. Each has PIECE_CHARACTERS at least."""
+        """Adds secrets to hide. Each must have at least PIECE_CHARACTERS characters."""
         new = [each for each in dict.fromkeys(secrets) if each not in self._secrets]
-        if len(self._secrets) + len(new) > SECRETS_MAX:  # many at once: the others are added anew
+        # Rebuild the index with the newest secrets.
+        if len(self._secrets) + len(new) > SECRETS_MAX:
             new = [*self._secrets, *new][-max(len(new), SECRETS_MAX // 2) :]
             self._secrets, self._starts, self._ends, self._sizes = {}, {}, {}, {}
         self.knows_any = self.knows_any or bool(new)
@@ -78,7 +82,7 @@ class Mask:
             sizes.sort(reverse=True)
 
     def _places(self, text: str) -> list[int]:
-        """Where one of them may begin."""
+        """Returns the offsets in `text` at which a secret may start."""
         starts, size = self._starts, PIECE_CHARACTERS
         if len(starts) > FEW:
             return [at for at in range(len(text) - size + 1) if text[at : at + size] in starts]
@@ -91,7 +95,7 @@ class Mask:
         return sorted(places)
 
     def _found(self, text: str) -> Iterator[tuple[int, int]]:
-        """Where they begin and end."""
+        """Yields the (start, end) offsets of the secrets in `text`."""
         starts, done = self._starts, 0
         for at in self._places(text):
             if at >= done:
@@ -102,7 +106,7 @@ class Mask:
                     yield at, done
 
     def __call__(self, text: str) -> str:
-        """The text without them."""
+        """Returns `text` with every secret replaced by "(hidden)"."""
         if not self._secrets:
             return text
         parts, done = list[str](), 0
@@ -112,7 +116,7 @@ class Mask:
         return self._without_ends("".join([*parts, text[done:]]))
 
     def json(self, text: bytes) -> bytes:
-        """The same for JSON, which stays JSON."""
+        """Hides the secrets in JSON text, and keeps the JSON valid."""
         if not self._secrets:
             return text
         value = msgspec.json.decode(text)
@@ -131,7 +135,7 @@ class Mask:
         return value
 
     def _without_ends(self, text: str) -> str:
-        """Texts are cut to their bounds before they come here, perhaps within a secret."""
+        """Hides a partial secret at either end of `text`, which may have been truncated."""
         size = PIECE_CHARACTERS
         for at in range(max(len(text) - self._longest, 0), len(text) - size + 1):
             known = tuple(self._starts.get(text[at : at + size], ()))

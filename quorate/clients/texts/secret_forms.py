@@ -1,6 +1,6 @@
-"""How secrets look in what programs print: as they are, in JSON, Python, addresses, pages, base64.
+"""Lists the encodings in which a secret may appear in output: JSON, repr, URL, HTML and base64.
 
-A secret may be a document of which programs use the parts: a key in lines, or an account in JSON.
+Parts of a secret count too, such as the lines of a PEM key or the values in a JSON document.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from urllib.parse import quote, quote_plus
 
 import msgspec
 
-PIECE_CHARACTERS = 8  # of a line of a secret, or of one that was cut in two: less tells nothing
+PIECE_CHARACTERS = 8  # Shorter fragments of a secret are not masked.
 WRAPPED_AT = 76  # `base64` and mail break lines there
 PLAIN_FIELDS = ("type",)  # such as "service_account"
 
@@ -24,12 +24,13 @@ _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
 
 def forms_of(secret: str) -> Iterator[str]:
-    """Each has PIECE_CHARACTERS at least; some come more than once."""
+    """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
+    PIECE_CHARACTERS characters."""
     for text in (secret, *_texts_in(secret)):
         for whole in {
             text,
             text.replace("\\n", "\n"),
-        }:  # as variables of the environment have lines
+        }:  # Environment variables often hold escaped line breaks.
             lines = whole.splitlines()
             for part in (whole, *lines) if len(lines) > 1 else (whole,):
                 if len(part) >= PIECE_CHARACTERS:
@@ -38,7 +39,7 @@ def forms_of(secret: str) -> Iterator[str]:
 
 
 def _texts_in(secret: str) -> Iterator[str]:
-    """If it is JSON: what stands in it, but for addresses, which lead to others."""
+    """Yields the string values of a JSON secret, except URLs."""
     if not secret.lstrip().startswith(("{", "[")):
         return
     try:
@@ -56,12 +57,12 @@ def _texts_in(secret: str) -> Iterator[str]:
 
 
 def _written(part: str) -> Iterator[str]:
-    import html  # a table of all entities, which most programs never ask for
+    import html  # Imported late, because it loads a large table of entities.
 
     yield part
     for text in _as_json(part):
         yield text
-        yield from _in_quotes(text)  # a log in JSON, with what was JSON before
+        yield from _in_quotes(text)  # JSON that is nested in a JSON log line.
     yield repr(part)[1:-1]
     yield repr(part.encode())[2:-1]
     yield from (quote(part), quote(part, safe=""), quote_plus(part))
@@ -73,7 +74,7 @@ def _in_quotes(text: str) -> tuple[str, str]:
 
 
 def _as_json(part: str) -> set[str]:
-    """Languages differ in what they write as numbers, and in which letters."""
+    """Returns the ways in which the JSON encoders of common languages escape `part`."""
     plain, ascii_only = _in_quotes(part)
     upper = _ESCAPE.sub(_with_large_letters, ascii_only)  # Java
     return {
@@ -92,8 +93,8 @@ def _with_large_letters(escape: re.Match[str]) -> str:
 
 
 def _as_base64(text: str) -> Iterator[str]:
-    """Also where something stands before it, as in `Basic` for a user and his password: then the
-    characters at both ends are made of other things, too."""
+    """Yields the base64 forms of `text` at all three alignments, as in `Basic user:password`.
+    Characters at the edges are dropped, because they depend on the neighbouring bytes."""
     raw = text.encode()
     for before in range(3):
         code = b64encode(b" " * before + raw).decode().rstrip("=")

@@ -1,10 +1,11 @@
-"""The frames of the worker stream: MessagePack arrays `[type, ...]`, each a struct whose `tag` is
-the type and whose fields follow in their order. `docs/use/protocol.md` leads here.
+"""The frames of the worker stream, the WebSocket protocol in `docs/use/protocol.md`.
 
-Job ids are integers, payloads and outputs the bytes of JSON, times epoch milliseconds. Fields are
-only ever appended, with defaults: an older peer sends fewer, a newer one more, and both are
-understood. Unknown types are ignored by both sides, and types that came later are sent only to a
-peer that has said that it `speaks` them.
+A frame is a MessagePack array `[type, ...]`: a struct's `tag`, followed by its fields in order. Job
+ids are integers, payloads and outputs are JSON bytes, and times are epoch milliseconds.
+
+Fields are only ever appended, with defaults, so older and newer peers understand each other. Both
+sides ignore unknown types. A newer type is sent only to a peer that lists the capability in
+`speaks`.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ import msgspec
 
 SUBPROTOCOL = "quorate.msgpack.v1"
 
-COLUMNS = "columns"  # frames `like` and `completed`: jobs in columns, at half the cost
-NULLS = "nulls"  # a payload of null comes as null, and none as blank
-MEMBERS = "members"  # frame `members`: the addresses of all nodes, and again when they change
-CHECKPOINTS = "checkpoints"  # frame `checkpoint`, and what it says with the next assignment
-ORIGINS = "origins"  # payloads with the trace in which they were submitted
+COLUMNS = "columns"  # Frames `like` and `completed`: jobs in columns, at half the cost.
+NULLS = "nulls"  # A null payload is sent as null, and a missing one as empty bytes.
+MEMBERS = "members"  # Frame `members`: the addresses of all nodes.
+CHECKPOINTS = "checkpoints"  # Frame `checkpoint`, and checkpoints in assignments.
+ORIGINS = "origins"  # Payloads carry the submitter's trace context.
 PIECES = "pieces"  # frame `pieces`
 MEASURES = "measures"  # frame `measured`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
-WAKING = "waking"  # frame `woken`: waits of functions have ended. Only who reads it gets functions
-WHOLE_LOGS = "whole_logs"  # the last field of frame `log`: in place of what was said before
+WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
+WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
 # `traces`: see `quorate.wire.parsing.traces`.
 OF_NODES = (
     COLUMNS,
@@ -31,7 +32,7 @@ OF_NODES = (
     PIECES,
     MEASURES,
     STEPS,
-)  # what a worker may send only to who reads it
+)  # The capabilities that a worker may use only if the node lists them.
 
 Attempt = tuple[int, int]  # job_id, attempt
 

@@ -1,4 +1,4 @@
-"""What the node that leads says to a worker."""
+"""The frames that the leader sends to a worker."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from . import Attempt
 
 
 class Assignment(Struct, array_like=True, frozen=True, gc=False):
-    """One attempt to run. `timeout_ms` (0: none), by the worker's clock, ends at the latest at the
-    job's `deadline_ms`, which is epoch ms. `checkpoint`: what an earlier attempt has left.
-    `has_steps`: its function has saved some, or waits."""
+    """One attempt to run. `timeout_ms` (0 for none) runs on the worker's clock and ends no later
+    than the job's `deadline_ms` (epoch ms). `checkpoint` comes from an earlier attempt. `has_steps`
+    is true if the durable function has saved steps or waits."""
 
     job_id: int
     attempt: int
@@ -28,7 +28,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Registered(Struct, array_like=True, tag="registered"):
-    """The registration is accepted; `stale` names attempts this worker holds no longer."""
+    """Accepts the registration. `stale` lists the attempts that the worker no longer holds."""
 
     worker_id: str
     ttl_seconds: float
@@ -37,13 +37,13 @@ class Registered(Struct, array_like=True, tag="registered"):
 
 
 class Jobs(Struct, array_like=True, tag="jobs", gc=False):
-    """Jobs to run now."""
+    """Assigns jobs to the worker."""
 
     jobs: list[Assignment]
 
 
 class Like(Struct, array_like=True, tag="like", frozen=True, gc=False):
-    """Jobs of one kind to run now; `failures` is None when none of them has failed yet."""
+    """Assigns jobs with the same task and options, in columns. `failures` is None if all are 0."""
 
     name: str
     queue: str
@@ -56,36 +56,37 @@ class Like(Struct, array_like=True, tag="like", frozen=True, gc=False):
 
 
 class Cancel(Struct, array_like=True, tag="cancel"):
-    """Attempts to stop; no result is expected, only the credit for their slots."""
+    """Tells the worker to stop attempts and return their credit, without reporting results."""
 
     keys: list[Attempt]
 
 
 class Stop(Struct, array_like=True, tag="stop"):
-    """Attempts to stop within 30 seconds; how each of them ended is awaited. Until then they keep
-    their locks and limits, and the next run of their schedule waits. A result may still count.
-    `may_finish`: the calls among them that have an undo. They are told, but not interrupted."""
+    """Tells the worker to stop attempts within 30 seconds and report how each ended. Until then
+    they keep their locks and limits, and their schedule's next run waits. A result may still count.
+    `may_finish` lists the calls that have an undo, which are notified but not interrupted."""
 
     keys: list[Attempt]
     may_finish: list[Attempt] = []
 
 
 class Woken(Struct, array_like=True, tag="woken"):
-    """Attempts whose functions waited for something that has ended: they look what."""
+    """Lists the attempts whose durable functions should check their waits, because one has
+    ended."""
 
     keys: list[Attempt]
 
 
 class Ack(Struct, array_like=True, tag="ack", gc=False):
-    """A frame of results is committed; the listed ids were refused as stale."""
+    """Confirms that frame `seq` is committed. `stale` lists the job ids that were refused."""
 
     seq: int
     stale: list[int] = []
 
 
 class Begun(Struct, array_like=True, tag="begun", gc=False):
-    """Of functions that have done nothing before: when their jobs were created, and whether these
-    hold what others may wait for. 0: GET /v1/jobs/{id}/steps tells more."""
+    """Answers `begin` for functions without saved steps: each job's creation time, and whether it
+    holds something that others may wait for. For a time of 0, use GET /v1/jobs/{id}/steps."""
 
     seq: int
     created_ms: list[int]
@@ -93,42 +94,42 @@ class Begun(Struct, array_like=True, tag="begun", gc=False):
 
 
 class Saved(Struct, array_like=True, tag="saved", gc=False):
-    """What became of each step of a frame `steps`: its number among all that its function has
-    ended; 0: POST /v1/steps tells why it is not saved."""
+    """Answers `steps` with each step's number in its function. 0 means that the step was not saved,
+    and POST /v1/steps returns the reason."""
 
     seq: int
     numbers: list[int]
 
 
 class Drain(Struct, array_like=True, tag="drain"):
-    """Finish what runs, take no more, say `bye`. `why` is said where nobody asked for it, as when
-    the worker's key has ended."""
+    """Tells the worker to finish its jobs, take no more, and send `bye`. `why` is set if no
+    operator requested it, for example when the worker's key has expired."""
 
     why: str = ""
 
 
 class Moved(Struct, array_like=True, tag="moved"):
-    """This node leads no longer: reconnect. `leader` is the URL of the new one if known."""
+    """Tells the worker to reconnect, because the leader changed. `leader` is its URL, if known."""
 
     leader: str | None = None
 
 
 class Members(Struct, array_like=True, tag="members"):
-    """Every node by its id and the URL of its API, if that is known, to ask who leads when this one
-    is gone; sent again after changes."""
+    """Lists each node's id and API URL, if known, so that the worker can find the next leader. It
+    is sent again after membership changes."""
 
     addresses: list[tuple[str, str | None]]
 
 
 class Error(Struct, array_like=True, tag="error"):
-    """The node ends the conversation."""
+    """Reports an error, after which the node closes the connection."""
 
     code: str = "error"
     message: str = ""
 
 
 class Heartbeat(Struct, array_like=True, tag="heartbeat"):
-    """The node lives. After a TTL of silence it does not, or the link is dead: reconnect."""
+    """Shows that the node is alive. After a TTL without any frame, the worker must reconnect."""
 
 
 Incoming = (

@@ -1,7 +1,6 @@
-"""What a worker says to the node that leads.
+"""The frames that a worker sends to the leader.
 
-A worker of ours writes results as tuples with the fields in this order, without making a struct for
-each.
+For speed, the Python worker encodes results as tuples with the same field order, not as structs.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ CHECKPOINTS_AT_ONCE = 100
 STEP_BYTES_MAX = 1_000
 STEPS_AT_ONCE = 1_000
 
-# Counted before anything is decoded. Workers of ours send at most 16,384 results at a time.
+# This limit is checked before decoding. The Python worker sends at most 16,384 results per frame.
 ITEMS = Meta(max_length=50_000)
 
 
 class Held(Struct, array_like=True, gc=False):
-    """One attempt that a worker has in hand."""
+    """Identifies an attempt that the worker holds."""
 
     job_id: JobNumber
     attempt: AttemptNumber
 
 
 class Offer(Struct):
-    """What a worker says of itself. When it reconnects, `worker_id` is what it was called before,
-    and `running` has its attempts, `[[job_id, attempt], ...]`, also those whose results were not
-    acknowledged. `speaks`: what it can read, see `quorate.wire.frames`."""
+    """A worker's description of itself. On a reconnect, `worker_id` is its previous id, and
+    `running` lists its attempts as `[[job_id, attempt], ...]`, including those with unacknowledged
+    results. `speaks` lists its capabilities; see `quorate.wire.frames`."""
 
     slots: Annotated[int, Meta(ge=1, le=100_000)] = 1
     name: Annotated[str, Meta(max_length=128)] = ""
@@ -46,19 +45,19 @@ class Offer(Struct):
     tasks: Annotated[list[Annotated[str, LABEL]], Meta(max_length=10_000)] = []
     labels: Annotated[dict[str, str], Meta(max_length=100)] = {}
     worker_id: str | None = None
-    running: Raw = Raw(b"\x90")  # attempts, for `held_in_parts`
+    running: Raw = Raw(b"\x90")  # Decoded later by `held_in_parts`.
     speaks: Annotated[list[str], Meta(max_length=100)] = []
 
 
 class Register(Struct, array_like=True, tag="register"):
-    """Comes first."""
+    """Registers the worker. This must be the first frame."""
 
     offer: Offer
 
 
 class Credit(Struct, array_like=True, tag="credit", gc=False):
-    """The node may push so many more jobs: once after `registered`, then as slots get free. The
-    `credit` of other frames is added, too."""
+    """Allows the node to push `count` more jobs. The worker sends it after `registered` and as
+    slots become free. The `credit` field of other frames has the same effect."""
 
     count: CreditCount
 
@@ -71,8 +70,8 @@ class DoneItem(Struct, array_like=True, gc=False):
 
 
 class Done(Struct, array_like=True, tag="done"):
-    """Successes. `seq` is a number of the worker's choice, which comes back with `ack`. An output
-    that is too large or too deep is acknowledged, and its job is a dead letter."""
+    """Reports successful attempts. The worker chooses `seq`, which `ack` echoes. An output that is
+    too large or too deeply nested is acknowledged, but its job becomes a dead letter."""
 
     seq: int
     items: Annotated[list[DoneItem], ITEMS]
@@ -99,7 +98,7 @@ class Completed(Struct, array_like=True, tag="completed"):
         return self.job_ids
 
     def only(self, indexes: list[int]) -> Completed:
-        """Some of these results."""
+        """Returns a frame with only the results at `indexes`."""
         outputs, logs = self.outputs, self.logs
         return Completed(
             self.seq,
@@ -111,7 +110,7 @@ class Completed(Struct, array_like=True, tag="completed"):
 
     @classmethod
     def of(cls, frame: Done) -> Completed:
-        """The same results in columns."""
+        """Converts a `Done` frame to columns."""
         items = frame.items
         outputs, logs = [item.output for item in items], [item.log for item in items]
         return cls(
@@ -146,7 +145,7 @@ class Failed(Struct, array_like=True, tag="failed"):
 
 
 class Released(Struct, array_like=True, tag="released"):
-    """Attempts that are handed back unfinished; no retry is used up."""
+    """Hands back unfinished attempts, without using up a retry."""
 
     seq: int
     items: Annotated[list[Held], ITEMS]
@@ -172,11 +171,11 @@ class LogItem(Struct, array_like=True, gc=False):
     job_id: JobNumber
     attempt: AttemptNumber
     text: str
-    is_all: bool = False  # in place of what was said before
+    is_all: bool = False  # If true, the text replaces earlier lines.
 
 
 class Log(Struct, array_like=True, tag="log"):
-    """Lines to show while the job runs; the log that is kept comes with its result."""
+    """Sends live log lines. The log that is stored is sent with the result."""
 
     items: Annotated[list[LogItem], ITEMS]
 
@@ -188,8 +187,7 @@ class CheckpointItem(Struct, array_like=True, gc=False):
 
 
 class Checkpoint(Struct, array_like=True, tag="checkpoint"):
-    """How far attempts have come, as JSON text, before their results; empty: they want no
-    checkpoint any more."""
+    """Saves the checkpoints of running attempts as JSON. An empty `state` deletes a checkpoint."""
 
     items: Annotated[list[CheckpointItem], Meta(min_length=1, max_length=CHECKPOINTS_AT_ONCE)]
 
@@ -204,20 +202,19 @@ class MeasuredItem(Struct, array_like=True, gc=False):
 
 
 class Measured(Struct, array_like=True, tag="measured"):
-    """What attempts have used, before their results: microseconds of CPU time, and the most memory
-    that they held at a time; 0: not known. And for how many milliseconds they took no slot, as they
-    waited for other jobs or shared a call with them: for that they do not pay. Nor do those who
-    shared a call for the way to the worker and back, which `took_ms` tells: all that they took
-    there."""
+    """Reports the resource usage of attempts, before their results. `cpu_us` and the peak
+    `memory_bytes` are 0 if unknown. `slotless_ms` is time spent waiting for other jobs or sharing a
+    batched call, and is not billed. For a batched call, `took_ms` is the total time on the worker,
+    so that network time is not billed either."""
 
     items: Annotated[list[MeasuredItem], ITEMS]
 
 
 class PiecesItem(Struct, array_like=True, gc=False):
-    """Parts of its result that an attempt has sent before its end, in a row: each is JSON text, and
-    `number` that of the first, from 1 on. `step` is the name, as JSON, of the step that has sent
-    them. `restarts`, with a number of its own and no pieces: this step begins again, and what it
-    has sent is void. `is_last`: the attempt sends no more; `number` would be the next."""
+    """Consecutive stream chunks of one attempt, each as JSON. `number` is that of the first chunk,
+    from 1, and `step` is the sending step's name as JSON. An item with `restarts` takes a number,
+    has no chunks, and voids what the step sent before. `is_last` ends the attempt's stream, with
+    the next unused `number`."""
 
     job_id: JobNumber
     attempt: AttemptNumber
@@ -229,15 +226,15 @@ class PiecesItem(Struct, array_like=True, gc=False):
 
 
 class Pieces(Struct, array_like=True, tag="pieces"):
-    """Acknowledged by `seq`, as results are. After a new registration the last MiB of each job is
-    said again; what the node knows it passes over."""
+    """Sends stream chunks, which are acknowledged by `seq`. After registering again, the worker
+    resends each job's last MiB, and the node skips duplicates."""
 
     seq: int
     items: Annotated[list[PiecesItem], ITEMS]
 
 
 class Begin(Struct, array_like=True, tag="begin"):
-    """Functions that come to their first step. Answered by `begun`."""
+    """Announces durable functions that have reached their first step. The reply is `begun`."""
 
     seq: int
     items: Annotated[list[Held], Meta(max_length=STEPS_AT_ONCE)]
@@ -254,31 +251,31 @@ class StepItem(Struct, array_like=True, gc=False):
 
 
 class Steps(Struct, array_like=True, tag="steps"):
-    """Steps of functions that have completed, as POST /v1/steps takes them, whose numbers these
-    share. Names and results are JSON text. Answered by `saved`, once they are on a majority of
-    disks. After a new registration none is said again here, but by requests."""
+    """Saves completed steps, like POST /v1/steps and with the same numbering. Names and results are
+    JSON. The reply `saved` follows the commit. After registering again, the worker resends
+    unconfirmed steps over HTTP instead."""
 
     seq: int
     items: Annotated[list[StepItem], Meta(max_length=STEPS_AT_ONCE)]
 
 
 class Over(Struct, array_like=True, tag="over"):
-    """All attempts that were told to stop, or are out of time, and still run: their retries wait
-    for them, 15 minutes at most. Sent when the list changes, and after `registered`."""
+    """Lists all attempts that still run although they were stopped or timed out. Their retries wait
+    up to 15 minutes for them. It is sent after `registered` and when the list changes."""
 
     items: Annotated[list[Held], ITEMS]
 
 
 class Heartbeat(Struct, array_like=True, tag="heartbeat"):
-    """A sign of life: every third of the TTL in which nothing else was sent."""
+    """Shows that the worker is alive. It is sent after a third of the TTL without other frames."""
 
 
 class Drain(Struct, array_like=True, tag="drain"):
-    """The worker wants nothing more."""
+    """Tells the node to assign no more jobs to this worker."""
 
 
 class Bye(Struct, array_like=True, tag="bye"):
-    """The worker leaves for good."""
+    """Deregisters the worker, which is exiting."""
 
 
 Incoming = (

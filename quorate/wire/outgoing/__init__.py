@@ -1,9 +1,8 @@
-"""The one door for requests whose address users' text has named: jobs `http`, and what nodes send
-for others.
+"""The HTTP client for all requests to user-supplied URLs, such as `http` jobs and notifications.
 
-It looks at each address that a connection leads to, also after a redirect or behind a name that
-changes, uses the proxies of the environment, and bounds times and sizes. Stands below the client
-and the node, and imports neither.
+It guards against SSRF by checking the IP address of every connection, including after redirects and
+DNS changes. It uses the environment's proxies, and limits time and response size. It imports
+neither the client nor the server.
 """
 
 from __future__ import annotations
@@ -26,35 +25,35 @@ from .proxies import Proxies
 CONNECT_SECONDS = 30.0
 BODY_BYTES_MAX = 1 << 20
 
-# What stood in the way of the connection that is being made; None: it leads to a proxy.
+# The addresses that were blocked for the current connection. None if it goes to a proxy.
 _REFUSED: ContextVar[list[str] | None] = ContextVar("quorate_refused", default=None)
 
 
 class NotAnswered(Exception):
-    """There was no answer; there may be one another time."""
+    """The request got no response. A retry may succeed."""
 
 
 class NotReadable(NotAnswered):
-    """There was an answer, but no sense in it: the receiver has got the request."""
+    """The server received the request, but its response was malformed."""
 
 
 class NotAllowed(Exception):
-    """The request itself is wrong, or leads where none may go: it never has an answer."""
+    """The request is invalid or its destination is forbidden. A retry cannot succeed."""
 
 
 class Answer(NamedTuple):
-    """`is_cut`: the body was longer."""
+    """An HTTP response. `is_cut` is true if the body was truncated to the size limit."""
 
     status: int
     headers: Mapping[str, str]
     content_type: str
     body: bytes
     is_cut: bool
-    charset: str  # as the answer names it
+    charset: str  # As the response declares it.
 
 
 class Outgoing:
-    """Sends requests, without cookies: those who ask must not see each other's."""
+    """Sends HTTP requests under `AddressRules`. It stores no cookies, because callers share it."""
 
     def __init__(
         self, rules: AddressRules | None = None, *, resolver: AbstractResolver | None = None
@@ -75,8 +74,10 @@ class Outgoing:
         bytes_max: int = BODY_BYTES_MAX,
         follows: bool = True,
     ) -> Answer:
-        """Raises NotAnswered or NotAllowed, whose texts do not repeat the address. `seconds`: for
-        all of it; None where somebody else looks at the time. `follows`: redirects."""
+        """Sends a request. `seconds` is the total timeout, if any, and `follows` enables redirects.
+
+        Raises NotAnswered or NotAllowed, whose messages leave out the URL.
+        """
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         try:
             async with self._open().request(
@@ -99,16 +100,16 @@ class Outgoing:
         except aiohttp.TooManyRedirects as error:
             raise NotAllowed(f"leads nowhere: {len(error.history)} redirects") from error
         except (aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
-            # Their texts have the address, or a part of a password.
+            # These errors contain the URL, or part of a password.
             raise NotAllowed("has an address that cannot be read") from error
         except ValueError as error:
-            raise NotAllowed(f"is no request: {error}") from error
+            raise NotAllowed(f"is not a valid request: {error}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             kind = NotReadable if _has_answered(error) else NotAnswered
-            raise kind(_told(error)) from error
+            raise kind(_describe(error)) from error
 
     async def close(self) -> None:
-        """Whoever sends after it opens it again."""
+        """Closes the session. The next `send` opens a new one."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()
@@ -129,12 +130,12 @@ class Outgoing:
     async def _each(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Once for the request, and again for each redirect."""
+        """Applies the proxy and address rules to the request and each redirect, as middleware."""
         if request.url.scheme == "https":
             await read_certificates()
         proxy = self._proxies.of(request.url)
         if proxy is not None:
-            address = literal(request.url.host or "")  # a name is for the proxy to look at
+            address = literal(request.url.host or "")  # The proxy resolves host names.
             if address is not None and not self._rules.allow(address):
                 raise self._not_allowed(request)
             request.update_proxy(proxy, None, None)
@@ -156,18 +157,19 @@ class Outgoing:
         )
 
     def _socket(self, found: aiohttp.AddrInfoType) -> socket.socket:
-        """For one address, just before it is connected to: also for those that no resolver sees,
-        as they are written in figures."""
+        """Checks an address and creates its socket. This also covers IP literals, which bypass the
+        resolver."""
         family, kind, protocol, _, place = found
         refused, address = _REFUSED.get(), str(place[0])
         if refused is not None and not self._rules.allow(address):
             refused.append(address)
-            raise PermissionError(f"{address} may not be asked")
+            raise PermissionError(f"connections to {address} are not allowed")
         return socket.socket(family, kind, protocol)
 
 
 async def _read(answer: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    """Hardly more than that; the rest is not wanted and the connection is dropped."""
+    """Reads at most `bytes_max + 1` bytes of the body, and drops the connection if there is
+    more."""
     body = bytearray()
     async for chunk in answer.content.iter_any():
         body += chunk
@@ -177,23 +179,23 @@ async def _read(answer: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     return bytes(body[: bytes_max + 1])
 
 
-def _told(error: Exception) -> str:
-    """Of an answer that makes no sense the text has the whole address, which may be a secret."""
+def _describe(error: Exception) -> str:
+    """Describes an error without its URL, which may be a secret."""
     text = error.message if isinstance(error, aiohttp.ClientResponseError) else str(error)
     return " ".join(text.split()) or type(error).__name__
 
 
 def _has_answered(error: Exception) -> bool:
-    """Whether it is about an answer that came, and not about the way there or back."""
-    if isinstance(error, aiohttp.ClientPayloadError):  # broken off, or in another encoding
+    """Returns whether the error is about a received response instead of the network."""
+    if isinstance(error, aiohttp.ClientPayloadError):  # The body is truncated or wrongly encoded.
         return isinstance(error.__cause__, ContentEncodingError)
     is_response = isinstance(error, aiohttp.ClientResponseError)
     return is_response and not isinstance(error, aiohttp.ClientHttpProxyError)
 
 
 def _redirects() -> aiohttp.TraceConfig:
-    """A request that changes something is not sent on as a GET, which is what 301 and 302 make of
-    it (RFC 9110 15.4.2): its sender has to learn the new address. 307 and 308 keep it as it is."""
+    """Returns a hook that refuses 301 and 302 for methods other than GET and HEAD, which clients
+    may turn into a GET (RFC 9110 15.4.2). 307 and 308 keep the method and are followed."""
 
     async def refuse(
         session: Any, context: Any, redirect: aiohttp.TraceRequestRedirectParams

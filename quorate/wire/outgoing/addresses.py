@@ -1,6 +1,6 @@
-"""Which addresses may be connected to where users' text says where a request goes.
+"""The rules for which IP addresses a request to a user-supplied URL may connect to.
 
-Rules look at addresses, never at names: a name can lead to another place at each look-up.
+The rules check addresses and never host names, because a name can resolve differently each time.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from yarl import URL
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-# Where clouds tell a machine its credentials: whoever can make it ask has them, too.
+# Cloud metadata services, which hand out the machine's credentials to any request.
 METADATA: tuple[Network, ...] = (
     IPv4Network("169.254.0.0/16"),
     IPv6Network("fe80::/10"),
@@ -37,20 +37,20 @@ _LEGAL_URL = re.compile(
     re.IGNORECASE,
 )
 
-GLOBAL_UNICAST = IPv6Network("2000::/3")  # all that has been given out of IPv6
+GLOBAL_UNICAST = IPv6Network("2000::/3")  # The allocated part of IPv6.
 NAT64 = IPv6Network("64:ff9b::/96")
 
 
 class AddressRules(NamedTuple):
-    """`scope`: "any" is all but `METADATA`, "public" what all the world can reach, "" nothing.
-    `networks` are allowed besides, whatever they are."""
+    """An allowlist of IP addresses. `scope` is "any" (all except `METADATA`), "public" (globally
+    routable addresses) or empty (none). `networks` are always allowed."""
 
     scope: str = "any"
     networks: tuple[Network, ...] = ()
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """From `public,10.2.0.0/16`. Raises ValueError."""
+        """Parses rules such as `public,10.2.0.0/16`. Raises ValueError."""
         scope, networks = "", []
         for word in filter(None, map(str.strip, text.split(","))):
             if word in ("any", "public"):
@@ -70,7 +70,7 @@ class AddressRules(NamedTuple):
         return ",".join([self.scope] * bool(self.scope) + list(map(str, self.networks)))
 
     def allow(self, address: str) -> bool:
-        """Whether a connection may lead there."""
+        """Returns whether connecting to this IP address is allowed."""
         place = _meant(ip_address(address))
         if _is_in(place, self.networks):
             return True
@@ -80,7 +80,7 @@ class AddressRules(NamedTuple):
 
 
 def literal(host: str) -> str | None:
-    """The address that a host is, in whichever way it is written; None for a name."""
+    """Returns the normalised address if `host` is an IP literal in any notation, or else None."""
     try:
         return str(ip_address(host))
     except ValueError:
@@ -92,7 +92,7 @@ def literal(host: str) -> str | None:
 
 
 def _meant(address: Address) -> Address:
-    """The IPv4 address inside of one that leads there."""
+    """Returns the IPv4 address embedded in a mapped or tunnelled IPv6 address, if there is one."""
     if isinstance(address, IPv4Address):
         return address
     if address in NAT64:
@@ -112,6 +112,6 @@ def _is_public(address: Address) -> bool:
 
 
 def as_written(url: str) -> URL | str:
-    """Keeps a legal address from being tidied up on its way (`%2F` to `/`), as its receiver may
-    have signed each character. One with spaces, umlauts and the like stays a text."""
+    """Protects a valid URL from normalisation, such as `%2F` to `/`, which would break a signature.
+    A URL that needs encoding is returned as a string."""
     return URL(url, encoded=True) if _LEGAL_URL.fullmatch(url) else url

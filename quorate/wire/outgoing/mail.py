@@ -16,16 +16,16 @@ from ..parsing.secret_addresses import MailAddress
 from .addresses import AddressRules
 
 PORT, SAFE_PORT = 587, 465
-CONNECT_SECONDS = 10.0  # for each address of a name
-ANSWER_SECONDS = 60.0  # some look the sender up before they say a word
-# RFC 5321 4.5.3.2.6: whoever gives up earlier after the text sends it twice.
+CONNECT_SECONDS = 10.0  # For each IP address of the host.
+ANSWER_SECONDS = 60.0  # Some servers look up the sender before they greet.
+# RFC 5321 4.5.3.2.6: a shorter timeout after the message body causes duplicate mails.
 TAKE_SECONDS = 600.0
 TAKEN = (250, 251, 252)
-TOO_MANY = 552  # receivers in one go: it is for good for mails, and not for them (4.5.3.1.10)
+TOO_MANY = 552  # For recipients, this code means "too many" and is temporary (4.5.3.1.10).
 
 
 class MailNotSent(Exception):
-    """`is_final`: the server will not take it another time either."""
+    """A mail was not delivered. `is_final` is true if a retry cannot succeed."""
 
     def __init__(self, text: str, is_final: bool = False) -> None:
         super().__init__(text)
@@ -35,8 +35,7 @@ class MailNotSent(Exception):
 def message(
     sender: str, receivers: Sequence[str], subject: str, text: str, mail_id: str = ""
 ) -> EmailMessage:
-    """Whatever stands in the texts, it adds no header. With the same `mail_id`, who gets it twice
-    can see that it is one."""
+    """Builds a mail, safe from header injection. `mail_id` lets recipients detect duplicates."""
     mail = EmailMessage(SMTP)
     mail["From"], mail["To"] = _line(sender), ", ".join(map(_line, receivers))
     mail["Subject"], mail["Date"] = _line(subject)[:200], formatdate()
@@ -51,8 +50,8 @@ def _line(text: str) -> str:
 
 
 class Delivery:
-    """One try to hand a mail over, encrypted if the server can. `taken`: receivers that have it,
-    from earlier tries and this one."""
+    """One attempt to deliver a mail, with TLS if the server offers it. `taken` lists the recipients
+    that were accepted in this or an earlier attempt."""
 
     def __init__(
         self,
@@ -74,41 +73,44 @@ class Delivery:
         self._is_over = False
 
     def run(self) -> None:
-        """Blocks. Raises MailNotSent, which does not repeat the password."""
+        """Sends the mail, blocking. Raises MailNotSent, whose message never contains the
+        password."""
         try:
             server = self._server()
         except (smtplib.SMTPException, OSError, ValueError) as error:
-            # It has not seen the mail yet, so it is about the way there: people mend that.
-            raise MailNotSent(f"the mail server cannot be used: {_told(error)}") from None
+            # A connection or login problem is not final, because an operator can fix it.
+            raise MailNotSent(f"the mail server cannot be used: {_describe(error)}") from None
         try:
             self._offer(server)
         except smtplib.SMTPResponseException as error:
             raise MailNotSent(
-                f"the mail server said {_told(error)}", error.smtp_code >= 500
+                f"the mail server said {_describe(error)}", error.smtp_code >= 500
             ) from None
         except (smtplib.SMTPException, OSError, ValueError) as error:
-            raise MailNotSent(f"the mail server broke off: {_told(error)}") from None
+            raise MailNotSent(
+                f"the connection to the mail server failed: {_describe(error)}"
+            ) from None
         finally:
             server.close()
 
     def give_up(self) -> None:
-        """From another thread: `run` ends soon, whatever the server does."""
+        """Aborts `run` from another thread, by shutting down its sockets."""
         self._is_over = True
-        # Encrypted, a connection is another object.
+        # After STARTTLS the socket is a different object.
         for line in (self._line, None if self._spoken is None else self._spoken.sock):
             if line is not None:
                 with suppress(OSError):  # it is closed already
                     line.shutdown(socket.SHUT_RDWR)
 
     def _server(self) -> _Server:
-        """The first one that answers, signed on."""
+        """Connects to the first address that responds, and logs in."""
         at, troubles = self._at, []
         port = at.port or (SAFE_PORT if at.is_safe else PORT)
         for address in _addresses(at.host, port, self._rules):
             try:
                 server = self._greeted(address, port)
             except (smtplib.SMTPException, OSError) as error:
-                troubles.append(f"{address}: {_told(error)}")
+                troubles.append(f"{address}: {_describe(error)}")
                 continue
             self._spoken = server
             try:
@@ -135,36 +137,36 @@ class Delivery:
             raise
 
     def _offer(self, server: _Server) -> None:
-        """To all that are left. What one of them is refused for keeps it from no other."""
-        code, said = server.mail(self._sender)
+        """Sends the mail to the remaining recipients. Refusing one does not affect the others."""
+        code, reply = server.mail(self._sender)
         if code not in TAKEN:
-            raise smtplib.SMTPResponseException(code, said)
+            raise smtplib.SMTPResponseException(code, reply)
         refused, accepted = {}, []
         for receiver in self._left:
-            code, said = server.rcpt(receiver)
+            code, reply = server.rcpt(receiver)
             if code in TAKEN:
                 accepted.append(receiver)
             else:
-                refused[receiver] = (code, f"{code} {_text(said)}")
+                refused[receiver] = (code, f"{code} {_text(reply)}")
         if accepted:
             line = server.sock
             assert line is not None
             line.settimeout(TAKE_SECONDS)
-            code, said = server.data(self._mail.as_bytes())
+            code, reply = server.data(self._mail.as_bytes())
             if code not in TAKEN:
-                raise smtplib.SMTPDataError(code, said)
+                raise smtplib.SMTPDataError(code, reply)
             self.taken += accepted
-        with suppress(smtplib.SMTPException, OSError):  # what it says now changes nothing
+        with suppress(smtplib.SMTPException, OSError):  # The outcome is already decided.
             server.putcmd("QUIT")
         if refused:
-            told = "; ".join(f"{receiver}: {text}" for receiver, (_, text) in refused.items())
+            details = "; ".join(f"{receiver}: {text}" for receiver, (_, text) in refused.items())
             is_final = all(code >= 500 and code != TOO_MANY for code, _ in refused.values())
             others = "; the others have it" if self.taken else ""
-            raise MailNotSent(f"the mail server refuses {told}{others}", is_final)
+            raise MailNotSent(f"the mail server refuses {details}{others}", is_final)
 
 
 def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
-    """Those that may be asked."""
+    """Resolves `host` to its allowed addresses. Raises MailNotSent if there are none."""
     found = [str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
     allowed = [address for address in dict.fromkeys(found) if rules.allow(address)]
     if not allowed:
@@ -175,47 +177,47 @@ def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
 
 
 def _is_here(line: socket.socket) -> bool:
-    """Whether it leads to this machine, so that nobody can listen or step in between."""
+    """Returns whether the socket is connected to this machine, and so cannot be intercepted."""
     own, other = line.getsockname()[0], line.getpeername()[0]
     return bool(own == other) or other.startswith("127.")
 
 
 def _context(is_here: bool) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    if is_here:  # a server for its own machine mostly has a certificate that it made itself
+    if is_here:  # Local mail servers usually have self-signed certificates.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 
-def _told(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     if isinstance(error, smtplib.SMTPResponseException):
         return f"{error.smtp_code} {_text(error.smtp_error)}"
     return str(error) or type(error).__name__
 
 
-def _text(said: bytes | str) -> str:
-    text = said.decode(errors="replace") if isinstance(said, bytes) else said
+def _text(reply: bytes | str) -> str:
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     return f"{_line(text):.300}"
 
 
 class _Utf8(str):
-    """As names and passwords are sent (RFC 4616); smtplib asks for ASCII."""
+    """A string that always encodes as UTF-8 (RFC 4616), although smtplib asks for ASCII."""
 
     def encode(self, encoding: str = "", errors: str = "strict") -> bytes:
         return super().encode("utf-8", errors)
 
 
 class _Server(smtplib.SMTP):
-    """Speaks over a connection that is there already: whoever looked at its address made it."""
+    """An SMTP client on an existing socket, whose address the caller has already checked."""
 
     def __init__(self, host: str, line: socket.socket, *, is_safe: bool, is_here: bool) -> None:
         super().__init__(timeout=ANSWER_SECONDS)
-        self._host = host  # which the certificate is for
+        self._host = host  # The name for certificate verification.
         self._is_safe, self._is_here = is_safe, is_here
         self.sock, self.file = line, None
-        code, said = self.getreply()
+        code, reply = self.getreply()
         if code != 220:
-            raise smtplib.SMTPConnectError(code, said)
+            raise smtplib.SMTPConnectError(code, reply)
         self.ehlo_or_helo_if_needed()
 
     def sign_on(self, user: str, password: str) -> None:
@@ -225,14 +227,16 @@ class _Server(smtplib.SMTP):
             self._is_safe = True
         if user:
             if not self._is_safe and not self._is_here:
-                raise ValueError("it offers no encryption, and the password would be read")
+                raise ValueError(
+                    "it offers no encryption, so the password would be sent in plain text"
+                )
             self.login(user, _Utf8(password))
 
     def auth(
         self, mechanism: str, authobject: Any, *, initial_response_ok: bool = True
     ) -> tuple[int, bytes]:
         def in_utf8(challenge: bytes | None = None) -> str | None:
-            said = authobject(challenge)
-            return None if said is None else _Utf8(said)
+            reply = authobject(challenge)
+            return None if reply is None else _Utf8(reply)
 
         return super().auth(mechanism, cast(Any, in_utf8), initial_response_ok=initial_response_ok)

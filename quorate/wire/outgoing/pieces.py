@@ -1,6 +1,6 @@
-"""Large files to and from object stores through fsspec, with little of them in memory.
+"""Uploads and downloads large files through fsspec, with bounded memory.
 
-Left to itself s3fs reads ten pieces of 50 MiB at once, and copies each: no node has room for that.
+By default s3fs reads ten parts of 50 MiB at once and copies each, which is too much for a node.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 PIECE_BYTES = 16 << 20
-PIECES_MAX = 10_000  # of one object in S3
+PIECES_MAX = 10_000  # S3's limit on the parts of one object.
 
 
 def put_file(files: Any, path: Path, target: str) -> None:

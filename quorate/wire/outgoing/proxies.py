@@ -1,5 +1,5 @@
-"""The proxies that the environment names: HTTP_PROXY, HTTPS_PROXY and NO_PROXY, also in small
-letters. This machine itself is never asked through one."""
+"""Chooses a proxy from HTTP_PROXY, HTTPS_PROXY and NO_PROXY, in upper or lower case. Loopback
+addresses never use a proxy."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Proxies:
                 )
 
     def of(self, url: URL) -> URL | None:
-        """The one that stands before an address; None: it is asked directly."""
+        """Returns the proxy for `url`, or None for a direct connection."""
         proxy = self._by_scheme.get(url.scheme)
         host = url.host or ""
         if proxy is None or _is_here(host) or proxy_bypass(f"{host}:{url.port}"):

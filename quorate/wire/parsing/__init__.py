@@ -1,6 +1,5 @@
-"""What people type and save, read in one way wherever it comes in: in flags, variables, files and
-requests.
+"""Parsers for user input, shared by flags, environment variables, files and requests.
 
-Stands below the client and the node, and imports neither: both read with it. Every reader raises a
-ValueError whose text says what is wrong and what to write instead.
+Both the client and the server use this package, and it imports neither. Every parser raises a
+ValueError that says what is wrong and what to write instead.
 """

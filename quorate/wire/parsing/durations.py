@@ -1,4 +1,4 @@
-"""Durations as people write them: seconds, 90s, 5 minutes, 1h30m, PT15M."""
+"""Parses durations: plain seconds, 90s, 5 minutes, 1h30m or PT15M."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NO_LENGTH = "months and years differ in length: write days"
 
 
 def parse_duration(text: str) -> float:
-    """Seconds, negative or infinite ones as well. Raises ValueError."""
+    """Parses a duration to seconds, which may be negative or infinite. Raises ValueError."""
     stripped = text.strip()
     try:
         return float(stripped)
@@ -52,7 +52,7 @@ def parse_duration(text: str) -> float:
         raise ValueError(f"cannot read {text!r} as a duration: {NO_LENGTH}")
     if not all(unit in _SECONDS for unit in units):
         raise _unreadable(text)
-    # Beside hours or seconds it can only be minutes, as in 1H30M.
+    # An upper-case M means minutes only next to hours or seconds, as in 1H30M.
     if any(unit == "M" for _, unit in parts) and not {"h", "s"} & set(units):
         raise ValueError(f"{text!r} may be minutes or months: write 5min, or days")
     return sum(float(count) * _SECONDS[unit] for (count, _), unit in zip(parts, units, strict=True))

@@ -1,15 +1,16 @@
-"""Text that grows at its end while its beginning is dropped, like the log of a running job."""
+"""Finds the new part of a text that grows at the end and is trimmed at the start, like a job
+log."""
 
 from __future__ import annotations
 
 import re
 from zlib import crc32
 
-TAIL_CHARS = 500  # by which text is found again
+TAIL_CHARS = 500  # The length of the suffix that identifies a position.
 
 
 def added(before: str, now: str) -> str:
-    """What has come since it was `before`."""
+    """Returns the text that was appended to `before` to give `now`."""
     if now.startswith(before):
         return now[len(before) :]
     tail = before[-TAIL_CHARS:]
@@ -18,12 +19,12 @@ def added(before: str, now: str) -> str:
 
 
 def place(text: str) -> str:
-    """Names the end of the text, for `added_since`, in a few characters."""
+    """Returns a short token for the end of `text`, to pass to `added_since`."""
     return f"{len(text)}.{_sum(text, len(text), len(text)):x}"
 
 
 def added_since(known: str, now: str) -> str:
-    """What has come since the text ended at that place; all of it where that is not found."""
+    """Returns the text after the token `known`, or all of `now` if that position is not found."""
     length, _, tail = known.partition(".")
     try:
         size, wanted = int(length), int(tail, 16)
@@ -36,6 +37,6 @@ def added_since(known: str, now: str) -> str:
 
 
 def _sum(text: str, end: int, size: int) -> int:
-    """Of what stands before `end`, of a text that had `size` characters in all."""
+    """Returns the checksum of the suffix before `end`, for a text that had `size` characters."""
     tail = text[max(end - min(size, TAIL_CHARS), 0) : end]
     return crc32(tail.encode(errors="surrogatepass"))

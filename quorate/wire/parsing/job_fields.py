@@ -1,7 +1,7 @@
-"""What a job may say, as types with their limits: the node decodes requests with them and describes
-them in its document, and a program hears of a mistake where it declares a task.
+"""The types and limits of a job's options.
 
-Unknown fields are refused, so that a typing error is not silently a default.
+The node uses them to decode requests and for its OpenAPI document. The SDK uses them to validate a
+task's options when the task is declared. Unknown fields are rejected, so that typos are noticed.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ NOTE_CHARACTERS_MAX = 500
 METADATA_MAX = 32
 YEAR_SECONDS = 31_536_000.0
 
-# Printable, without a blank at either end, as `intake.check_label` judges it; what is rare in
-# Unicode is left to that. Only told, as a pattern would cost every job its time.
+# Printable text without surrounding spaces. `intake.check_label` enforces this, including rare
+# Unicode cases. The pattern is only for the schema, because matching it would slow down every job.
 _UNSEEN = r"\x00-\x1f\x7f-\xa0\xad\u2000-\u200b\u200e\u200f\u2028-\u202f\u205f-\u206f\u3000\ufeff"
 PRINTABLE = rf"^[^ {_UNSEEN}]([^{_UNSEEN}]*[^ {_UNSEEN}])?$"
 
 Label = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)]
-# It stands in addresses that others write down, as in crontabs, where a % ends the line.
+# A name for use in URLs. It must need no escaping, because % ends a line in a crontab.
 AddressName = Annotated[
     str,
     Meta(
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,127}$(?!\n)",
-        description="1 to 128 letters (a to z), digits and . _ : - but the first is none of these",
+        description="1 to 128 letters (a to z), digits and . _ : - starting with a letter or digit",
     ),
 ]
 PrintableLabel = Annotated[Label, Meta(extra_json_schema={"pattern": PRINTABLE})]
@@ -73,29 +73,29 @@ CommandLine = Annotated[
     Meta(description="Shorthand: a shell line or an argument list; runs as task `command`."),
 ]
 Payload = Annotated[Raw | UnsetType, Meta(description="Any JSON value; the task's input.")]
-Timeout = Annotated[Seconds, Meta(description="Limit of one execution.")]
+Timeout = Annotated[Seconds, Meta(description="The time limit of one attempt.")]
 QueueTimeout = Annotated[
     Seconds, Meta(description="The job fails when nobody started it this long after it was due.")
 ]
 TotalTimeout = Annotated[
-    Seconds, Meta(description="Limit of the job's whole life, waiting and all attempts included.")
+    Seconds, Meta(description="The time limit of the whole job, including waiting and retries.")
 ]
 Keys = Annotated[
     dict[Label, Label],
     Meta(
         max_length=KEYS_MAX,
-        description='Whom or what it is for, as {"customer": "c42"}: limits count by that.',
+        description='Keys that limits and fair sharing apply to, such as {"customer": "c42"}.',
     ),
 ]
 Costs = Annotated[
     dict[Label, Annotated[int, Meta(ge=0, le=COUNT_MAX)]],
-    Meta(description='Of how many starts it counts under the rate of a key, as {"api": 1500}.'),
+    Meta(description='How many units of a key\'s rate limit the job uses, such as {"api": 1500}.'),
 ]
 
 Description = Annotated[
-    str, Meta(max_length=NOTE_CHARACTERS_MAX, description="For people; found by its words.")
+    str, Meta(max_length=NOTE_CHARACTERS_MAX, description="Free text, searchable by word.")
 ]
-# Neither : nor = is in a name, so that both can stand before the value in an address or a shell.
+# A name cannot contain : or =, so that either can separate it from the value in a URL or a shell.
 MetadataName = Annotated[
     str,
     Meta(
@@ -106,7 +106,7 @@ MetadataName = Annotated[
 ]
 Metadata = Annotated[
     dict[MetadataName, Annotated[str, Meta(max_length=NOTE_CHARACTERS_MAX)]],
-    Meta(max_length=METADATA_MAX, description='Texts to find it by, as {"order": "42"}.'),
+    Meta(max_length=METADATA_MAX, description='Searchable pairs, such as {"order": "42"}.'),
 ]
 # -- what filters say of these
 # A search needs a letter, a digit or _. In JavaScript \w means ASCII only, so the pattern lists the
@@ -131,14 +131,14 @@ Resources = Annotated[
     dict[Label, Annotated[float, Meta(ge=0.001, le=AMOUNT_MAX)]],
     Meta(
         max_length=WANTS_MAX,
-        description='What it takes of its worker while it runs, as {"cpu": 2, "gpu": 1}.',
+        description='The worker resources that the job occupies, such as {"cpu": 2, "gpu": 1}.',
     ),
 ]
 Traceparent = Annotated[
     str,
     Meta(
         pattern=TRACEPARENT,
-        description="The span that submits, as W3C Trace Context: its trace goes on in the job.",
+        description="The submitter's span as W3C Trace Context. The job continues its trace.",
     ),
 ]
 WorkerLabels = Annotated[
@@ -148,20 +148,22 @@ WorkerLabels = Annotated[
 Release = Annotated[
     Label,
     Meta(
-        description="Only workers of this release get the job. If there is none for an hour it "
-        "fails. `any`: whichever."
+        description=(
+            "Only workers of this release get the job, and it fails if there is none for an "
+            "hour. `any` allows every release."
+        )
     ),
 ]
 
 
 def work(*instead: str) -> Rule:
-    """What runs: a task by its name, or a shell line, which is its own payload and needs no name;
-    or nothing, as one of the fields `instead` is given."""
+    """Returns the rule that a request has a task `name`, or a `command` without a payload, or one
+    of the fields `instead`."""
 
     def broken(request: Any) -> Broken | None:
         if request.command is not None:
             if request.payload is not UNSET:
-                return "/payload", "`command` is the payload: give one of both"
+                return "/payload", "`command` is the payload: give `command` or `payload`, not both"
         elif request.name is UNSET and not any(is_given(getattr(request, n)) for n in instead):
             return "/name", "this field is required"
         return None
@@ -176,7 +178,7 @@ def work(*instead: str) -> Rule:
 
 
 class RetryRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=False):
-    """How failed attempts are spaced."""
+    """The backoff policy between failed attempts."""
 
     strategy: Literal["exponential", "linear", "fibonacci", "fixed"] = "exponential"
     base_seconds: Seconds = 1.0
@@ -188,14 +190,16 @@ LockNames = Annotated[
     list[Label],
     Meta(
         max_length=LOCKS_MAX,
-        description="Names that no other job, and nobody else, has while this one runs. Of a lock "
-        "with several places one is taken, or as many as it is named times.",
+        description=(
+            "Locks that the job holds while it runs. For a semaphore, the job takes one "
+            "place each time the name is listed."
+        ),
     ),
 ]
 
 
 class LaterRequest(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A job that the cluster submits when its time has come."""
+    """A job that the cluster submits later, such as a schedule's run or a follow-up job."""
 
     RULES = Rules(work())
 

@@ -1,11 +1,11 @@
-"""Names that users give: what people can see of them is all that there is."""
+"""Validates user-chosen names, so that they contain no invisible characters."""
 
 from __future__ import annotations
 
 import re
 
-# The zero-width joiners, where they change what is seen: emoji of several parts, Persian, Hindi. In
-# Latin words, in a row or at an end they would make another name that looks the same.
+# Zero-width joiners are allowed only where they are visible: in composed emoji, Persian or Hindi.
+# Elsewhere they would create different names that look identical.
 _JOINERS = "\u200c\u200d"
 _JOINABLE = rf"[^\0-\u02ff{_JOINERS}]"
 _JOINED = re.compile(rf"(?<={_JOINABLE})[{_JOINERS}](?={_JOINABLE})")
@@ -16,5 +16,5 @@ def is_printable(text: str) -> bool:
 
 
 def is_label(text: str) -> bool:
-    """Printable, and nothing at the ends that nobody sees."""
+    """Returns whether `text` is printable and has no leading or trailing whitespace."""
     return (text.isprintable() or is_printable(text)) and text == text.strip()

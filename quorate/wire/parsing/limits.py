@@ -1,4 +1,4 @@
-"""How much one job may say: the same for who asks, who judges it and who keeps it."""
+"""Size limits of jobs that the client, the API and the state machine share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ COUNT_MAX = (1 << 31) - 1
 ATTEMPTS_SKIPPED_MIN = 100
 DEPENDENCIES_MAX = 1_000
 KEYS_MAX = 10
-LOCKS_MAX = 100  # places of all locks
-WANTS_MAX = 20  # of a worker
-STEPS_MAX = 1_000  # of a workflow, with those inside of others
-AMOUNT_MAX = COUNT_MAX // 1000  # of a resource, which has thousandths
+LOCKS_MAX = 100  # The lock places that one job may take.
+WANTS_MAX = 20  # Entries in each of a job's worker requirements.
+STEPS_MAX = 1_000  # Steps per workflow, including nested ones.
+AMOUNT_MAX = COUNT_MAX // 1000  # Resource amounts are stored in thousandths.

@@ -37,7 +37,7 @@ _items_of = msgspec.json.Decoder(list[Raw]).decode
 
 
 class Misplaced(ValueError):
-    """A reference stands where it cannot work."""
+    """A secret reference is in a field that cannot hold one."""
 
 
 def reference(name: str, marker: str) -> str:
@@ -45,7 +45,8 @@ def reference(name: str, marker: str) -> str:
 
 
 def _pattern(marker: str) -> re.Pattern[bytes]:
-    """Group 2 is the following character, if it could be read as a part of the name."""
+    """Returns the pattern of a reference. Group 1 is the name, and group 2 is the following
+    character if it could be read as a part of the name."""
     return re.compile(rf"\{{secret:({NAME}):{marker}\}}([A-Za-z0-9_-]?)".encode())
 
 

@@ -1,4 +1,4 @@
-"""Instants as people and programs write them: RFC 3339, also with the zone's name behind it."""
+"""Parses timestamps in RFC 3339, optionally followed by a time zone name in brackets."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ _UTC_NAME = re.compile(r"\s*(?:z|utc|gmt)", re.IGNORECASE)
 
 
 def parse_moment(text: str) -> datetime:
-    """An instant with its offset. Raises ValueError for a time without one, which would silently be
-    somebody's local time."""
+    """Parses a timestamp. Raises ValueError if it is invalid or has neither offset nor zone."""
     named = _NAMED.fullmatch(text.strip())
     time, zone = named.groups() if named else (text, None)
     moment = _parsed(time, text)
@@ -34,7 +33,8 @@ def _parsed(time: str, text: str) -> datetime:
 
 
 def _in_zone(moment: datetime, name: str, text: str) -> datetime:
-    """Offset and zone have to agree: who changed one of them forgot the other."""
+    """Applies the zone `name` to a timestamp. Raises ValueError if the offset contradicts the zone,
+    or if the local time is ambiguous."""
     from zoneinfo import ZoneInfo
 
     try:
@@ -44,10 +44,15 @@ def _in_zone(moment: datetime, name: str, text: str) -> datetime:
     if moment.tzinfo is None:
         first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if first.utcoffset() != second.utcoffset():
-            raise ValueError(f"{text!r} is left out or comes twice in {name}: add its offset")
+            raise ValueError(
+                f"{text!r} is skipped or comes twice in {name}, because the clocks change: "
+                "add its offset"
+            )
         return first
     is_utc = not moment.utcoffset()
     if not is_utc and moment.astimezone(zone).utcoffset() != moment.utcoffset():
         there = moment.astimezone(zone).isoformat()
-        raise ValueError(f"{text!r}: this moment is {there} in {name}; correct one of both")
+        raise ValueError(
+            f"{text!r}: this moment is {there} in {name}; correct the offset or the zone"
+        )
     return moment

@@ -1,4 +1,4 @@
-"""Moments of the past as people in a hurry write them: `14:02`."""
+"""Parses a past timestamp that may be given as just a time of day, such as `14:02`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ OF_DAY = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?")
 
 
 class MomentError(ValueError):
-    """It cannot be read; one line with an example."""
+    """A timestamp cannot be parsed. The message is one line with an example."""
 
 
 def past_moment(text: str, now: datetime | None = None) -> datetime:
-    """A time alone is UTC, as all times that are shown, and the last such moment. Raises
+    """Parses a timestamp. A time of day means its most recent occurrence in UTC. Raises
     MomentError."""
     if found := OF_DAY.fullmatch(text.strip()):
         now = now or datetime.now(UTC)

@@ -1,15 +1,14 @@
-"""How deeply a payload or an output is nested. What the decoders here still take, others do not,
-and a list of jobs with such a value could be read by nobody.
-"""
+"""Limits the nesting depth of payloads and outputs. One value that is too deep for a client's JSON
+decoder would make a whole list of jobs unreadable."""
 
 from __future__ import annotations
 
 import msgspec
 
 NESTED_MAX = 500
-BODY_NESTED_MAX = 900  # of a whole request; some releases of Python take no more
-SHALLOW_BYTES = 2 * NESTED_MAX  # a text of so many bytes has too few brackets
-STRETCH = 64  # brackets that are counted at once
+BODY_NESTED_MAX = 900  # For a whole request. Some Python versions decode no more.
+SHALLOW_BYTES = 2 * NESTED_MAX  # A text this short cannot be too deep.
+STRETCH = 64  # The number of brackets that are counted at once.
 
 _MARKS = bytes.maketrans(b"{}", b"[]")
 _OTHERS = bytes(set(range(256)) - set(b'[]{}"'))
@@ -17,9 +16,11 @@ _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def is_too_deep(text: bytes, most: int = NESTED_MAX) -> bool:
-    """Whether valid JSON text has more levels than these, or half a STRETCH more: the loop waits,
-    and looking at every bracket would take thirty times as long. The replicated state asks this,
-    too: a change of the answer needs a feature level."""
+    """Returns whether valid JSON is nested more than `most` levels deep. It may miss an excess of
+    up to half a STRETCH, because an exact check would take thirty times as long.
+
+    The state machine calls this, so any change to its results needs a feature level.
+    """
     if len(text) <= SHALLOW_BYTES or text.count(b"[") + text.count(b"{") <= most:
         return False
     brackets, depth = _brackets(text), 0
@@ -32,7 +33,7 @@ def is_too_deep(text: bytes, most: int = NESTED_MAX) -> bool:
 
 
 def is_too_deep_if_json(text: bytes) -> bool:
-    """The same for text that need not be JSON: then it has no levels."""
+    """Returns whether `text` is JSON and too deeply nested. Invalid JSON gives False."""
     if not is_too_deep(text):
         return False
     try:
@@ -45,7 +46,7 @@ def is_too_deep_if_json(text: bytes) -> bool:
 
 
 def _brackets(text: bytes) -> bytes:
-    """All of them as square ones, without those in texts."""
+    """Returns the brackets and braces outside of strings, all converted to square brackets."""
     if b"\\" in text:
         text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = text.translate(_MARKS, _OTHERS).replace(b'""', b"")

@@ -1,14 +1,12 @@
-"""What the JSON text of a payload says besides its value, in blanks that no reader minds.
+"""Encodes two facts about a payload in whitespace, which JSON decoders ignore.
 
-A payload that was left out, and one that is null: both read as null. The blank tells them apart
-where it matters, to a task whose parameter has a default; whatever was stored before the two were
-told apart counts as left out.
+A trailing space distinguishes an explicit null from an omitted payload. This matters to a task
+whose parameter has a default. Payloads stored before this distinction count as omitted.
 
-An object may be the only argument of a function, or hold its arguments by name. Who submits knows
-which, as he has the function; the worker may have the function of another release, with an argument
-more or less. So the blanks behind the opening brace say it: they pass through every node and worker
-of earlier releases, which a field of their own would not. What came without them, over HTTP or from
-an earlier release, is read as the worker's function takes it.
+Whitespace after the opening brace says whether an object is the function's only argument or its
+keyword arguments. The submitter knows which, while the worker may have another version of the
+function. Unlike a new field, whitespace passes through older nodes and workers. An unmarked object
+is interpreted by the signature of the worker's function.
 """
 
 from __future__ import annotations
@@ -22,16 +20,16 @@ MARK_BYTES = 4
 
 
 def given(text: bytes) -> bytes:
-    """How a payload is kept that came with a request; the decoder cuts off blanks around it."""
+    """Returns the stored form of a payload from a request, which marks an explicit null."""
     return NULL if text == ABSENT else text
 
 
 def marked(text: bytes, mark: bytes) -> bytes:
-    """An object with that said of it; anything else as it is."""
+    """Adds `mark` to an unmarked JSON object. Returns any other text unchanged."""
     is_plain = text[:1] == b"{" and text[:MARK_BYTES] not in MARKS
     return mark + text[1:] if is_plain else text
 
 
 def mark_of(text: bytes) -> bytes:
-    """How a text begins that says the same as this one of its value."""
+    """Returns the object's opening brace, together with its mark if it has one."""
     return text[:MARK_BYTES] if text[:MARK_BYTES] in MARKS else b"{"

@@ -1,6 +1,6 @@
-"""What a worker costs, as its labels say it: `price` is "0.12/h", of the whole worker.
+"""Parses a worker's `price` label, such as "0.12/h" for the whole worker.
 
-Money is counted in whole millionths of whatever unit people pay in, so sums agree everywhere.
+Money is counted in integer millionths of a currency unit, so sums are the same on every node.
 """
 
 from __future__ import annotations
@@ -8,15 +8,15 @@ from __future__ import annotations
 import re
 
 PRICE = "price"
-REGULAR_PRICE = "price.regular"  # what the same would cost without a discount
-PREEMPTIBLE = "preemptible"  # "true": whoever rents it out may take it back at any time
-PRICE_MAX = 10_000  # an hour
+REGULAR_PRICE = "price.regular"  # The price without a discount.
+PREEMPTIBLE = "preemptible"  # "true" if the provider may reclaim the machine at any time.
+PRICE_MAX = 10_000  # Per hour.
 
 _PRICE = re.compile(r"(\d{1,5})(?:\.(\d{1,6}))?/h", re.ASCII)
 
 
 def micros_of(text: str) -> int | None:
-    """The price of an hour in millionths; None for a text that is none."""
+    """Parses an hourly price to millionths. Returns None if it is invalid."""
     found = _PRICE.fullmatch(text)
     if found is None:
         return None
@@ -25,12 +25,12 @@ def micros_of(text: str) -> int | None:
 
 
 def price_text(micros: int) -> str:
-    """The way back."""
+    """Formats an hourly price in millionths as a label value."""
     return f"{micros // 1_000_000}.{micros % 1_000_000:06d}".rstrip("0").rstrip(".") + "/h"
 
 
 def require_price(text: str) -> int:
-    """As `micros_of`. Raises ValueError."""
+    """Parses an hourly price to millionths. Raises ValueError if it is invalid."""
     micros = micros_of(text)
     if micros is None:
         raise ValueError(

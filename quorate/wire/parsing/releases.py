@@ -1,6 +1,6 @@
-"""Releases of the users' code: a label of workers, which jobs may require."""
+"""The worker label for the release (version) of the user's code, which jobs can require."""
 
 from __future__ import annotations
 
 RELEASE = "quorate.release"  # the label
-ANY, SAME = "any", "same"  # what a job may ask for in place of a release
+ANY, SAME = "any", "same"  # The special values of a job's `release` option.

@@ -1,4 +1,4 @@
-"""What a server means by `Retry-After`, to the client and to the task `http` alike."""
+"""Parses the `Retry-After` header, for the client and for the `http` task."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import time
 
 
 def retry_after_seconds(header: str | None) -> float | None:
-    """A number of seconds or a date (RFC 9110 10.2.3); None for anything else."""
+    """Converts seconds or a date (RFC 9110 10.2.3) to seconds from now. Returns None if invalid."""
     text = (header or "").strip()
     try:
         seconds = float(text)
     except ValueError:
-        from email.utils import parsedate_to_datetime  # late: it would slow down every start
+        from email.utils import parsedate_to_datetime  # Imported late, to speed up the start.
 
         try:
             seconds = max(0.0, parsedate_to_datetime(text).timestamp() - time.time())

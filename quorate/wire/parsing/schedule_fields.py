@@ -1,6 +1,4 @@
-"""What a schedule may say, as types with their limits; see `job_fields`. What they mean in time is
-judged by `cluster/policy/timing`.
-"""
+"""The types and limits of a schedule's options. `cluster/policy/timing` interprets them."""
 
 from __future__ import annotations
 
@@ -22,11 +20,11 @@ from ..rules import (
 )
 from .job_fields import YEAR_SECONDS, CallbackRequest, Instant, Label, LaterRequest, work
 
-# The machine gives the numbered form to schedules without a name, and numbers are job ids.
+# Plain numbers are job ids, and ids such as s17 are reserved for unnamed schedules.
 SCHEDULE_ID = r"^(?!s?\d+$)[A-Za-z0-9][A-Za-z0-9._:-]{0,127}$(?!\n)"
 SCHEDULE_ID_RULE = (
     "1 to 128 letters (a to z), digits and . _ : - beginning with a letter or digit, and neither a "
-    "bare number nor one after an s"
+    "plain number nor an s followed by a number"
 )
 
 TRIGGERS_MAX = 20
@@ -46,9 +44,12 @@ Catchup = Literal["skip", "one", "all"]
 OverlapPolicy = Annotated[
     Overlap,
     Meta(
-        description="When a run is due while one of this schedule is alive. skip: leave it out. "
-        "buffer_one, buffer_all: let one, or up to 1,000, wait. cancel_other: ask the old one to "
-        "stop and wait for it. terminate_other: stop it at once. allow_all: run both."
+        description=(
+            "What to do when a run is due while an earlier run is unfinished. skip: omit the "
+            "new run. buffer_one, buffer_all: queue one run, or up to 1,000. cancel_other: "
+            "ask the old run to stop and wait for it. terminate_other: stop the old run at "
+            "once. allow_all: run both."
+        )
     ),
 ]
 Expression = Annotated[
@@ -62,8 +63,10 @@ Every = Annotated[float, Meta(ge=0.1, le=10 * YEAR_SECONDS)]
 Anchor = Annotated[
     Instant | None,
     Meta(
-        description="An interval counts from here; left out, from start_at, or else from when it "
-        "was first stored."
+        description=(
+            "The time from which an interval counts. Default: start_at, or else the "
+            "schedule's creation time."
+        )
     ),
 ]
 Times = Annotated[list[Instant], Meta(min_length=1, max_length=TIMES_MAX)]
@@ -77,7 +80,7 @@ OWN_ANCHOR = needs("anchor", "every_seconds", "only every_seconds has an anchor"
 
 
 class TriggerRequest(Struct, forbid_unknown_fields=True):
-    """One source of instants: exactly one of `schedule`, `every_seconds` and `at`."""
+    """One trigger of a schedule: exactly one of `schedule`, `every_seconds` and `at`."""
 
     RULES = Rules(
         exactly_one("schedule", "every_seconds", "at", at=""),
@@ -94,21 +97,21 @@ Triggers = Annotated[list[TriggerRequest], Meta(min_length=1, max_length=TRIGGER
 
 
 class DstRequest(Struct, forbid_unknown_fields=True):
-    """What happens where clocks change; left out, cron jobs do what Debian's cron does."""
+    """The policy for daylight saving changes. If omitted, schedules behave like Debian's cron."""
 
     gap: Annotated[
         Literal["run", "skip", "shift"],
-        Meta(description="A local time that is left out: run at its end, skip, or shift by it."),
+        Meta(description="For a skipped local time: run when the gap ends, skip, or shift by it."),
     ] = "run"
     overlap: Annotated[
         Literal["first", "second", "both"],
-        Meta(description="A local time that comes twice: which of both runs."),
+        Meta(description="For a local time that occurs twice: which occurrence runs."),
     ] = "first"
 
 
 class WindowRequest(Struct, forbid_unknown_fields=True):
-    """A part of the day; `to` at or before `from` is on the next day. `weekdays` are those of the
-    day on which it opens."""
+    """A daily time window. If `to` is not after `from`, it ends on the next day. `weekdays` are the
+    days on which it opens."""
 
     from_: TimeOfDay = field(name="from")
     to: TimeOfDay
@@ -116,7 +119,7 @@ class WindowRequest(Struct, forbid_unknown_fields=True):
 
 
 class BlackoutRequest(Struct, forbid_unknown_fields=True):
-    """Nothing runs from `from` until `to`: two moments with an offset, or two times of day."""
+    """A period in which nothing runs, given as two timestamps with offsets or two times of day."""
 
     from_: str = field(name="from")
     to: str
@@ -147,12 +150,12 @@ SAYS_WHEN: tuple[Rule, ...] = (
 
 
 class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
-    """Of a recurring job, whatever its id."""
+    """The fields of a schedule, other than its id."""
 
     RULES = Rules(
         work(),
         *SAYS_WHEN,
-        needs("note", "paused", "this says why it is paused: give paused, too"),
+        needs("note", "paused", "this says why the schedule is paused: give paused, too"),
     )
 
     schedule: Expression | None = None
@@ -166,7 +169,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     calendars: Annotated[list[Label], Meta(max_length=CALENDARS_MAX)] | None = None
     on_holiday: Annotated[
         Literal["run", "skip", "previous", "next"] | None,
-        Meta(description="On a day of a named calendar; skip, when calendars are named."),
+        Meta(description="What to do on a day in `calendars`. Default: skip."),
     ] = None
     windows: Annotated[
         Literal["off_peak"]
@@ -176,7 +179,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     ] = None
     outside_window: Annotated[
         Literal["defer", "skip"],
-        Meta(description="Outside all windows: wait for the next opening (as one), or leave out."),
+        Meta(description="Outside all windows: defer as one run to the next opening, or skip."),
     ] = "defer"
     blackouts: Annotated[list[BlackoutRequest], Meta(max_length=BLACKOUTS_MAX)] | None = None
     start_at: Instant | None = None
@@ -190,8 +193,10 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     catchup: Annotated[
         Catchup,
         Meta(
-            description="Runs that were missed while nobody could start them: skip, one for all "
-            "of them, or all. Each one left out is an event of the timeline."
+            description=(
+                "What to do with missed runs: skip them, start one run for all of them, or "
+                "start all. Skipped runs appear in the timeline."
+            )
         ),
     ] = "one"
     catchup_window_seconds: Annotated[float, Meta(gt=0, le=10 * YEAR_SECONDS)] = YEAR_SECONDS
@@ -201,9 +206,9 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     ] = None
     on_failure: Annotated[
         CallbackRequest | None,
-        Meta(description="When a run has ended for good in any other way than completed."),
+        Meta(description="Submitted when a run has ended without completing."),
     ] = None
     paused: Annotated[
-        bool | None, Meta(description="Left out: a new one runs, a stored one stays as it is.")
+        bool | None, Meta(description="If omitted, a stored schedule keeps its state.")
     ] = None
     note: Annotated[Note | None, Meta(description="Why it is paused.")] = None

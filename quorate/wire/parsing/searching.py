@@ -1,4 +1,4 @@
-"""Looks for a mark in many texts."""
+"""Searches many byte strings for markers quickly."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ LONG_BYTES = 4096
 
 
 def any_has(texts: Iterable[bytes], *marks: bytes) -> bool:
-    """Whether one of them has one. All are asked at once, as `mark in text` first tries the mark as
-    a number: for a short text that takes ten times as long as the search."""
+    """Returns whether any text contains any mark. The texts are joined and searched once, because
+    `mark in text` costs ten times as much as the search itself for a short text."""
     text = b"\n".join(texts)
-    if len(text) > LONG_BYTES:  # a single byte is found, or not, in a tenth of the time
+    if len(text) > LONG_BYTES:  # Ruling a mark out by its single bytes is ten times as fast.
         marks = tuple(mark for mark in marks if all(text.find(byte) >= 0 for byte in mark))
         if not marks:
             return False

@@ -1,5 +1,5 @@
-"""Secrets within addresses. What an address is made of is decided before they are put in: a
-password may have any character, and no part of it may pass for a host, which errors name."""
+"""Substitutes secrets into URLs. A URL is split into its parts first, so that no part of a password
+can be mistaken for the host, which error messages show."""
 
 from __future__ import annotations
 
@@ -8,26 +8,27 @@ from collections.abc import Callable
 from typing import NamedTuple, Self
 from urllib.parse import quote, unquote, urlsplit
 
-# The name is that of the cluster: `red.key` is what the tenant red calls key.
+# Matches a cluster-wide name: `red.key` is the secret `key` of the tenant `red`.
 REFERENCE = re.compile(r"secret://((?:[a-z0-9][a-z0-9_-]{0,39}\.)?[A-Za-z0-9_-]{1,100})")
-OWN_REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")  # names no tenant
+OWN_REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")  # Without a tenant.
 ENDS_HOST = frozenset("/?#")
-# After = a secret is one value, whatever stands in it; all but these characters are escaped there.
+# The characters that are not escaped when a secret is a query parameter's value.
 IN_VALUE = "/:~!$'()*,;=@?%"
 
-Value = Callable[[str], str]  # of the secret of this name
+Value = Callable[[str], str]  # Returns a secret's value by its name.
 
 
 def filled(text: str, value: Value) -> str:
-    """With secrets in place of references, as they are."""
+    """Replaces secret references with their values, without escaping."""
     return REFERENCE.sub(lambda found: value(found[1]), text)
 
 
 def filled_url(url: str, value: Value, reference: re.Pattern[str] = REFERENCE) -> str:
-    """The same for an address of HTTP. One that is a secret as a whole stays as it is."""
+    """Replaces secret references in an HTTP URL, escaping each value for its position. If the whole
+    URL is one reference, its value is returned unescaped."""
     if whole := reference.fullmatch(url):
         return value(whole[1])
-    bare = reference.sub(lambda found: "s" * len(found[0]), url)  # everything has its place still
+    bare = reference.sub(lambda found: "s" * len(found[0]), url)  # This keeps all offsets.
     start = bare.find("://") + 3
     host_end = next((at for at in range(start, len(bare)) if bare[at] in ENDS_HOST), len(bare))
     user_end, query = bare.rfind("@", start, host_end), bare.find("?", start)
@@ -44,25 +45,25 @@ def filled_url(url: str, value: Value, reference: re.Pattern[str] = REFERENCE) -
 
 
 def _is_escaped(password: str) -> bool:
-    """Whether %2F in it is a slash, as elsewhere in addresses: there was no other way to write one.
-    Whoever has a slash as it is has escaped nothing."""
+    """Returns whether a password is treated as already percent-encoded, which is the case unless it
+    contains a literal /, ? or #."""
     return not ENDS_HOST & {*password}
 
 
 class MailAddress(NamedTuple):
-    """`smtp://user:password@host:587`, or smtps:// for a server that is encrypted from the
-    beginning on."""
+    """A parsed `smtp://user:password@host:587`. `is_safe` is true for smtps:// (implicit TLS)."""
 
     host: str
-    port: int  # 0: the usual one
+    port: int  # 0 means the default port.
     user: str
     password: str
     is_safe: bool
 
     @classmethod
     def parse(cls, text: str, value: Value | None = None) -> Self:
-        """With secrets in place of references, if `value` knows them. The last @ ends the password,
-        so that it may have any character. ValueError, which repeats nothing of it."""
+        """Parses an SMTP URL, resolving secrets with `value` if given. The last @ ends the
+        password, so it may contain any character. Raises a ValueError that does not quote the
+        URL."""
         if value is not None and "@" not in text:
             text, value = filled(text, value), None
         scheme, _, rest = text.partition("://")
@@ -85,6 +86,6 @@ class MailAddress(NamedTuple):
 
 
 def _read(text: str, value: Value | None) -> str:
-    """A name or password, as the server wants it."""
+    """Returns a user name or password with secrets resolved and percent-encoding removed."""
     text = text if value is None else filled(text, value)
     return unquote(text) if _is_escaped(text) else text

@@ -1,4 +1,4 @@
-"""Sizes as people write them: bytes, 256KiB, 64 MB, 2Gi."""
+"""Parses sizes: plain bytes, 256KiB, 64 MB or 2Gi."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*(?:([kmgt])(i?)(b?)|b|bytes?)?", re.IGNOR
 
 
 def parse_size(text: str) -> float:
-    """Bytes. KB is a thousand of them and KiB 1,024, as the standard says; a bare K is read in both
-    ways, so it is refused. Raises ValueError."""
+    """Parses a size to bytes. KB is 1,000 and KiB is 1,024. Raises ValueError for invalid text,
+    including the ambiguous bare K."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"cannot read {text!r} as a size; write bytes, 256KiB or 64MB")

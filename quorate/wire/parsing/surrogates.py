@@ -1,7 +1,7 @@
-"""Where half an emoji stands in JSON that cannot be decoded.
+"""Locates an unpaired surrogate in JSON that failed to decode, for a better error message.
 
-JSON writes characters beyond the first 65,536 as two escapes. Software that cuts texts by length
-sends one of them, which is no character; the decoder only tells that something is truncated.
+JSON escapes characters such as emoji as surrogate pairs. Truncating a string can leave half a pair,
+for which the decoder reports only that the input is truncated.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ HALF_CHARACTER = (
     "this text has half a character, like half an emoji (an unpaired surrogate, \\ud800 to "
     "\\udfff): cut texts between characters"
 )
-BODY_BYTES_MAX = 1 << 20  # beyond it the loop would wait too long for a better message
+BODY_BYTES_MAX = 1 << 20  # Searching a larger body would block the event loop for too long.
 
 _HALF = re.compile("[\ud800-\udfff]")  # `json` joins whole pairs
 
 
 def find_half(raw: bytes) -> list[str] | None:
-    """The steps to the first text with half a character; None when that is not what is wrong."""
+    """Returns the path to the first string with an unpaired surrogate, or None if there is none."""
     if len(raw) > BODY_BYTES_MAX or b"\\ud" not in raw.lower():
         return None
     try:
@@ -39,7 +39,7 @@ def _steps(value: Any) -> list[str] | None:
     for key, inner in value.items():
         name = str(key)
         if _HALF.search(name):
-            return []  # such a name cannot be shown: its parent is
+            return []  # The key cannot be printed, so point at its object.
         below = _steps(inner)
         if below is not None:
             return [name, *below]

@@ -1,4 +1,4 @@
-"""Yes and no, in one list of words for all switches."""
+"""Parses boolean settings, with the same words everywhere."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ OFF = ("false", "no", "off", "0", "n", "f", "disable", "disabled")
 
 
 def parse_switch(text: str) -> bool:
-    """Raises ValueError for any other word: half of them would otherwise mean the opposite."""
+    """Parses a word such as yes or off. Raises ValueError for an unknown word instead of
+    guessing."""
     word = text.strip().lower()
     if word not in ON and word not in OFF:
         raise ValueError(f"{text!r} is neither yes nor no: write true or false")

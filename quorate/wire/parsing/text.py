@@ -1,6 +1,6 @@
-"""Text as editors, spreadsheets and Windows save it: UTF-8 with or without a byte-order mark, and
-UTF-16. What is in an old code page is not guessed: it is refused, with the place and a likely
-reading.
+"""Decodes text files in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark.
+
+Legacy code pages are not guessed. The error gives the position and a likely reading.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import codecs
 import re
 
-# Stands first in a log of which only the end was kept.
+# The first line of a log whose start was truncated.
 DROPPED = "[earlier lines dropped]"
 
 # The mark of UTF-32 begins with that of UTF-16.
@@ -19,14 +19,14 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# What a sender may declare; Python knows codecs that are no character sets.
+# The charsets that a sender may declare. Python also has codecs that are not charsets.
 _CHARSET = re.compile(r"utf-?(?:8|16|32)(?:-?[lb]e)?|us-ascii|iso-8859-\d+|latin-?1|windows-125\d")
 AROUND_BYTES = 12
 
 
 def decode_text(raw: bytes, charset: str = "") -> str:
-    """The text without its mark. `charset` is what its sender says, and counts only for what is no
-    Unicode. Raises ValueError that names the place."""
+    """Decodes text and strips its byte-order mark. The declared `charset` is used only if the text
+    is not Unicode. Raises a ValueError that gives the position."""
     for mark, encoding in _MARKS:
         if raw.startswith(mark):
             return _decoded(raw[len(mark) :], encoding)
@@ -42,7 +42,8 @@ def decode_text(raw: bytes, charset: str = "") -> str:
 
 
 def decode_secret(raw: bytes) -> str:
-    """As `decode_text`, but what has no mark is UTF-8: a secret may begin with any character."""
+    """Decodes a secret by its byte-order mark, or else as UTF-8. The encoding is not guessed,
+    because a secret may begin with any character."""
     if any(raw.startswith(mark) for mark, _ in _MARKS):
         return decode_text(raw)
     return raw.decode()
@@ -55,21 +56,21 @@ def _decoded(raw: bytes, encoding: str) -> str:
         if encoding == "utf-8":
             raise ValueError(_explanation(raw, error)) from None
         raise ValueError(
-            f"the text is no whole {encoding.upper()}: byte {error.start} ({error.reason})"
+            f"the text is not valid {encoding.upper()}: byte {error.start} ({error.reason})"
         ) from None
     except LookupError:
         raise ValueError(f"the character set {encoding!r} is not known: send UTF-8") from None
 
 
 def _unmarked(head: bytes) -> str:
-    """Documents begin with an ASCII character, so the zeros beside it tell its width."""
+    """Guesses the encoding from the zero bytes around the first character, assumed to be ASCII."""
     shape = "".join("x" if byte else "0" for byte in head)
     wide = {"x000": "utf-32-le", "000x": "utf-32-be"}.get(shape)
     return wide or {"x0": "utf-16-le", "0x": "utf-16-be"}.get(shape[:2], "utf-8")
 
 
 def _explanation(raw: bytes, error: UnicodeDecodeError) -> str:
-    """Where it is, and how it would read in the code page of Western Windows."""
+    """Describes a UTF-8 error, with its position and how the text would read in Windows-1252."""
     at = error.start
     line_start = raw.rfind(b"\n", 0, at) + 1
     line = raw.count(b"\n", 0, at) + 1

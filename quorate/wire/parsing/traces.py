@@ -1,5 +1,5 @@
-"""Ids of traces. They follow from the cluster, the job and the attempt: whoever tells of an attempt
-twice, or in another process, means the same span."""
+"""Derives trace and span ids from the cluster, the job and the attempt, so that every process
+computes the same ids."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ JOB = "job"  # the span of the whole job
 
 
 def seed_of(cluster_id: str) -> str:
-    """What keeps jobs of two clusters apart that have the same id."""
+    """Returns the seed that gives equal job ids in different clusters different traces."""
     return blake2b(cluster_id.encode(), digest_size=8).hexdigest()
 
 
@@ -19,27 +19,25 @@ def trace_id(seed: str, job_id: int) -> str:
 
 
 def span_id(seed: str, job_id: int, part: str | int) -> str:
-    """`part`: the number of an attempt, or JOB, or another part of the job."""
+    """Returns the id of a span. `part` is an attempt number, JOB, or another part of the job."""
     return blake2b(f"{seed}/{job_id}/{part}".encode(), digest_size=8).hexdigest()
 
 
-SPREAD, ALL = 0x9E3779B1, 1 << 32  # neighbouring ids are no neighbours any more
+SPREAD, ALL = 0x9E3779B1, 1 << 32  # Multiplicative hashing scatters consecutive ids.
 
 
 def is_recorded(job_id: int, below: int) -> bool:
-    """Whether a job belongs to the part that is sent whatever becomes of it. `below`: that part of
-    ALL."""
+    """Returns whether a job is sampled regardless of its outcome. The rate is `below` / ALL."""
     return job_id * SPREAD % ALL < below
 
 
 def traceparent(seed: str, job_id: int, attempt: int, below: int = ALL) -> str:
-    """W3C Trace Context, for spans that are made within an attempt. Its last field tells services
-    behind whether to record theirs."""
+    """Returns the W3C `traceparent` of an attempt, including the sampled flag."""
     flags = "01" if is_recorded(job_id, below) else "00"
     return f"00-{trace_id(seed, job_id)}-{span_id(seed, job_id, attempt)}-{flags}"
 
 
-# Among what a worker speaks. A node that sends traces answers it with the seed, and with the part.
+# A worker capability. A node that exports traces replies with its seed and sampling threshold.
 TRACES, PART = "traces", "traces_below"
 
 
@@ -48,6 +46,7 @@ def said(seed: str, below: int) -> list[str]:
 
 
 def told(speaks: Iterable[str]) -> tuple[str, int]:
-    """What a node has said; an empty seed if it sends no traces."""
+    """Parses the seed and threshold from a node's capabilities. The seed is empty without
+    tracing."""
     values = dict(each.split("=", 1) for each in speaks if "=" in each)
     return values.get(TRACES, ""), int(values.get(PART, ALL))

@@ -217,7 +217,7 @@ async def test_what_makes_no_sense_is_refused(tmp_path: Path) -> None:
             with pytest.raises(ValidationError) as refused:
                 await client.alerts.set("x", **said)
             assert why in str(refused.value)
-        with pytest.raises(ValidationError, match="url: a channel of kind slack needs it"):
+        with pytest.raises(ValidationError, match="url: a channel of kind slack needs this field"):
             await client.channels.set("x", "slack")
         with pytest.raises(ValidationError, match="smtp:// or smtps://"):
             await client.channels.set("x", "email", url="http://a", sender="a@b", receivers=["a@b"])

@@ -114,7 +114,9 @@ async def test_a_trail_that_was_touched_is_found_out(api: Api) -> None:
     assert faults([*found[:1], *found[2:]]) == ["entries 2 to 2 are missing"]
     other = msgspec.structs.replace(found[1], by="bob")
     assert faults([found[0], other, *found[2:]]) == ["entry 2 or the one before it was changed"]
-    assert faults([*found[:2], other, *found[2:]]) == ["entry 2 is there twice, and differs"]
+    assert faults([*found[:2], other, *found[2:]]) == [
+        "entry 2 is there twice, with different content"
+    ]
 
 
 async def test_jobs_and_schedules_say_who_made_them(api: Api) -> None:

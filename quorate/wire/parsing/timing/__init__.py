@@ -1,2 +1,2 @@
-"""Cron expressions and time zones as people write them. What they mean together with calendars and
-windows is the node's to say (`cluster/policy/timing`)."""
+"""Parses cron expressions and time zones. `cluster/policy/timing` combines them with calendars and
+windows."""

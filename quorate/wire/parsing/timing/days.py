@@ -1,4 +1,4 @@
-"""Which days an expression names: croniter steps plain fields, a filter of our own does the rest.
+"""Finds the days that a cron expression matches. croniter handles only the plain fields.
 
 croniter lacks `L-3`, `LW` and `5L`, refuses `W` in lists, and joins `W` and `#` with a weekday by
 "and" where cron says "or". So a day field with any of these goes through `days_of_month`. As in
@@ -20,7 +20,7 @@ from quorate.wire.parsing.timing.fields import DAY, MONTH, WEEKDAY, YEAR, imposs
 if TYPE_CHECKING:
     from croniter import croniter
 
-YEARS_MAX = 50  # 29 February on a Sunday is 28, over 2100 it is 40 years away
+YEARS_MAX = 50  # 29 February falls on a Sunday every 28 years, or after 40 years across 2100.
 EPOCH_DAY = date(1970, 1, 1).toordinal()
 DAY_MAX = date(9990, 1, 1).toordinal() - EPOCH_DAY
 DAY_S = 86_400
@@ -44,7 +44,7 @@ class Days(Struct, frozen=True):
     nearest: tuple[int, ...] = ()  # the working day nearest to this day
     last_working: bool = False
     nth: tuple[tuple[int, int], ...] = ()  # weekday and which one; 0 is the last
-    years: tuple[int, ...] = ()  # none: every year
+    years: tuple[int, ...] = ()  # Empty means every year.
 
     @property
     def plain(self) -> bool:
@@ -57,7 +57,7 @@ class Days(Struct, frozen=True):
 
 
 def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
-    """The fields from the day on. Raises TimingError."""
+    """Parses the day, month, weekday and year fields. Raises TimingError."""
     both = fields[DAY].startswith("*") or fields[WEEKDAY].startswith(("*", "+"))
     days: list[int] = []
     from_end: list[int] = []
@@ -96,7 +96,7 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
 
 
 def weekday(day: int) -> int:
-    """0 is Monday; day 0, 1970-01-01, was a Thursday."""
+    """Returns the weekday of a day since 1970-01-01, with 0 for Monday."""
     return (day + 3) % 7
 
 
@@ -122,7 +122,7 @@ def _next_in_any_year(days: Days, from_day: int) -> int | None:
 
 
 def days_of_month(days: Days, year: int, month: int) -> list[int]:
-    """The days of one month that match, whatever the fields say."""
+    """Returns the matching days of one month. This supports all field syntaxes."""
     if month not in days.months:
         return []
     first, length = monthrange(year, month)
@@ -144,15 +144,15 @@ def days_of_month(days: Days, year: int, month: int) -> list[int]:
 def _next_plain(days: Days, from_day: int) -> int | None:
     try:
         at_s: float = _stepper(days).get_next(float, start_time=float(from_day * DAY_S - 1))
-    except (ValueError, OverflowError, OSError):  # none in so many years, or behind the year 9999
+    except (ValueError, OverflowError, OSError):  # No match in range, or after the year 9999.
         return None
     return int(at_s) // DAY_S
 
 
 @lru_cache(maxsize=CACHE_DAYS_MAX)
 def _stepper(days: Days) -> croniter:
-    """Whoever uses it says where it starts, so that sharing it is safe."""
-    from croniter import croniter  # here: most nodes have no such schedule
+    """Returns a cached croniter. Sharing it is safe because each caller passes its start time."""
+    from croniter import croniter  # Imported late, because most nodes never need it.
 
     monthly, weekly = _written(days.days, 31), _written(days.weekdays, 7)
     if not days.both and "*" in (monthly, weekly):

@@ -1,10 +1,10 @@
-"""The one refusal of this package: which field of a request is wrong, and what to write instead."""
+"""The exceptions for invalid schedule definitions."""
 
 from __future__ import annotations
 
 
 class TimingError(ValueError):
-    """One sentence that names the fix; `field` is where, as a JSON pointer into the request."""
+    """A schedule's timing is invalid. `field` is a JSON pointer to the field in the request."""
 
     def __init__(self, text: str, field: str = "/schedule") -> None:
         super().__init__(text)
@@ -12,4 +12,4 @@ class TimingError(ValueError):
 
 
 class GaveUp(TimingError):
-    """Nothing runs among very many instants in a row. There may be a run later: nobody looked."""
+    """The search for a run stopped after too many excluded occurrences. A later run may exist."""

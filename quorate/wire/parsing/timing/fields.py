@@ -1,8 +1,8 @@
-"""The text of a cron expression, field by field: croniter expands, this file says what is allowed.
+"""Splits and validates the fields of a cron expression, and expands them with croniter.
 
-Three habits of croniter are not passed on: an equal range (`3-3`) would be the whole cycle, a range
-that wraps around (`23-7/2`) would lose its step at the end of the cycle, and `R` would be drawn
-anew at each reading. `H` is a hash of the schedule's id, so it is always the same.
+Three behaviours of croniter are overridden: an equal range (`3-3`) would be the whole cycle, a
+range that wraps around (`23-7/2`) would lose its step at the end of the cycle, and `R` would be
+drawn anew at each reading. `H` is a hash of the schedule's id, so it is always the same.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _STEPPED_RANGE = re.compile(r"(\d+|[a-z]{3})-(\d+|[a-z]{3})/(0*[1-9]\d*)")
 
 
 def split(expression: str) -> tuple[str, ...]:
-    """Seven lower-case fields, from the second to the year. Raises TimingError."""
+    """Splits an expression into seven lower-case fields, second to year. Raises TimingError."""
     if len(expression) > EXPRESSION_CHARACTERS_MAX:
         raise TimingError(
             f"the cron expression has {len(expression)} characters: at most "
@@ -93,17 +93,17 @@ def split(expression: str) -> tuple[str, ...]:
 
 
 def tidy(expression: str) -> str:
-    """The expression as it is stored: blanks tidied up, names and letters as they were written."""
+    """Normalises the whitespace of an expression for storage."""
     return " ".join(expression.split())
 
 
 def is_recent(expression: str) -> bool:
-    """Whether it has what releases before feature level 5 cannot read: a year, `#L` or `+`."""
+    """Returns whether an expression needs feature level 5, because it has a year, `#L` or `+`."""
     return len(expression.split()) == 7 or "+" in expression or "#l" in expression.lower()
 
 
 def years(field: str) -> tuple[int, ...]:
-    """Those that the last field names; none for every year. Raises TimingError."""
+    """Expands the year field. An empty result means every year. Raises TimingError."""
     if field == "*":
         return ()
     found: set[int] = set()
@@ -127,15 +127,16 @@ def is_hashed(field: str) -> bool:
 
 @lru_cache(maxsize=CACHE_FIELDS_MAX)
 def values(place: int, field: str, hash_id: str) -> tuple[int, ...]:
-    """What a field or one term of it stands for, sorted. Raises TimingError."""
+    """Expands the field at position `place` to its sorted values. Raises TimingError."""
     from croniter import croniter
 
     terms = [_plain(place, term) for term in field.split(",")]
     if not all(terms):  # croniter would take it for a star
-        raise TimingError(f"cron: take out the comma that ends or doubles in the {FIELDS[place]}")
+        raise TimingError(f"cron: remove the trailing or doubled comma in the {FIELDS[place]}")
     alone = ["*"] * 6
     alone[_CRONITER_PLACE[place]] = ",".join(terms)
-    # With the place in it, because croniter takes overlapping bits of one hash for all fields.
+    # The seed includes the position, because croniter uses overlapping bits of one hash for all
+    # fields.
     drawn_from = f"{place}/{hash_id}".encode()
     try:
         if "?" in field or "+" in field:

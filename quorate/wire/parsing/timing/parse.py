@@ -1,7 +1,7 @@
-"""A cron expression as tables: which seconds, minutes and hours of which days, in local time.
+"""Parses a cron expression into tables of matching seconds, minutes, hours and days.
 
-Parsed once per expression and remembered, because a parse costs as much as a hundred answers. Only
-an expression with `H` depends on the schedule.
+Results are cached, because parsing costs as much as a hundred lookups. Only an expression with `H`
+depends on the schedule's id.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ CACHE_EXPRESSIONS_MAX = 4096
 
 
 class Expression(Struct, frozen=True):
-    """`wildcard`: it follows real time through a change of the clocks, as in Debian's cron."""
+    """A parsed cron expression. As in Debian's cron, a `wildcard` expression follows elapsed time
+    through daylight saving changes."""
 
     fields: tuple[str, ...]
     seconds: tuple[int, ...]
@@ -72,7 +73,7 @@ class Expression(Struct, frozen=True):
 
 
 def parse(text: str, schedule_id: str) -> Expression:
-    """Raises TimingError."""
+    """Parses a cron expression. `schedule_id` seeds `H`. Raises TimingError."""
     fields = _fields(text)
     return _parsed(fields, schedule_id if any(map(is_hashed, fields)) else "")
 

@@ -1,7 +1,7 @@
-"""What to write instead of a time zone that does not exist.
+"""Suggests a time zone for a name that does not exist.
 
-Abbreviations are no zones, several mean more than one, and by their letters they resemble wrong
-ones (CEST is like EST). So the common ones stand in a table, and other short names get no guess.
+Fuzzy matching misleads for abbreviations (CEST resembles EST). So common abbreviations have a
+table, and other short names get no suggestion.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 SHORT_CHARACTERS_MAX = 5  # of an abbreviation, or of an offset such as +0530
 EXAMPLES = "Europe/Berlin or America/New_York"
 
-# The largest place that says so, where there are several.
+# An ambiguous abbreviation maps to the largest place that uses it.
 ABBREVIATIONS = {
     "z": "UTC",
     "bst": "Europe/London",
@@ -40,7 +40,7 @@ ABBREVIATIONS = {
 
 
 def like(name: str, known: Iterable[str]) -> str:
-    """A zone that was probably meant, or examples of how zones are written."""
+    """Returns the zone that was probably meant, or examples of zone names."""
     lower = name.lower()
     by_lower = {zone.lower(): zone for zone in known}
     if lower in by_lower:

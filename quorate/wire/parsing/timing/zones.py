@@ -1,8 +1,8 @@
-"""Time zones as stretches of constant offset, from the `tzdata` package and never from the system.
+"""Time zones as intervals of constant UTC offset, read from `tzdata` and never from the system.
 
-So every node of one release computes the same instants, and can say with which release. A zone's
-file lists its changes up to some year and ends with a rule for all later ones; the rule is not
-parsed but probed: week by week, then halved down to the second.
+So all nodes of a release compute the same times. A zone's file lists transitions up to some year,
+and ends with a rule for later years. That rule is not parsed. Its transitions are found by weekly
+probes and bisection.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NAME_CHARACTERS_MAX = 64
 
 
 class Change(Struct, frozen=True, gc=False):
-    """From `at_s` on the offset is `after_s`."""
+    """A transition of the UTC offset from `before_s` to `after_s`, at the time `at_s`."""
 
     at_s: int
     before_s: int
@@ -56,7 +56,7 @@ class Zone:
     """One IANA zone; all times are whole seconds since 1970."""
 
     def __init__(self, name: str, data: bytes) -> None:
-        from zoneinfo import ZoneInfo  # half a MiB for each node
+        from zoneinfo import ZoneInfo  # Imported late, to save half a MiB.
 
         self.name = name
         self.info = ZoneInfo.from_file(BytesIO(data), key=name)
@@ -77,7 +77,7 @@ class Zone:
         return at_s + self.offset_s(at_s)
 
     def stretches(self, from_s: int) -> Iterator[Stretch]:
-        """Those that end after `from_s`, in order; long ones come in several pieces."""
+        """Yields the constant-offset intervals that end after `from_s`. Long ones may be split."""
         offset_s = self.offset_s(from_s)
         if not self._moves(_year(from_s) - 1):
             yield Stretch(from_s, END_S, offset_s, offset_s, offset_s)
@@ -141,14 +141,14 @@ class Zone:
 
 @lru_cache(maxsize=1024)
 def zone(name: str) -> Zone:
-    """Raises TimingError for a name that tzdata does not have."""
+    """Loads a time zone by its IANA name. Raises TimingError for an unknown name."""
     if name not in _names():
         raise TimingError(_unknown(name), "/timezone")
     return Zone(name, _file("zoneinfo", *name.split("/")).read_bytes())
 
 
 def local_text(instant_ms: int, timezone: str) -> str:
-    """Like 2027-03-28T03:00:00+02:00[Europe/Berlin]; milliseconds only where there are any."""
+    """Formats a timestamp like 2027-03-28T03:00:00+02:00[Europe/Berlin], with any milliseconds."""
     moment = zone(timezone)
     at_s, ms = divmod(instant_ms, 1000)
     offset_s = moment.offset_s(at_s)
@@ -172,12 +172,13 @@ def _file(*names: str) -> Traversable:
 
 def _unknown(name: str) -> str:
     if len(name) > NAME_CHARACTERS_MAX:
-        return "the time zone is no IANA name: write one like Europe/Berlin"
+        return "the time zone is not an IANA name: write one like Europe/Berlin"
     return f"there is no time zone {name!r}: write an IANA name like {like(name, _names())}"
 
 
 def _read(data: bytes) -> tuple[list[int], bytes]:
-    """The listed changes and the rule of a TZif file: what `zoneinfo` reads and does not show."""
+    """Returns the transition times and the rule of a TZif file, which `zoneinfo` does not
+    expose."""
     old = struct.unpack(">6l", data[20:44])
     skipped = _body_bytes(old, 4)
     head = data[44 + skipped :]
