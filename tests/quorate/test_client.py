@@ -246,7 +246,7 @@ def test_a_node_that_does_not_know_the_request_is_to_be_upgraded(status: int, co
     assert "lacks this feature: upgrade it (no resource has this path)" in str(error)
     assert error.code == code
     problem = {"code": code, "instance": "/v1/v1/stats"}
-    assert "ends before /v1: leave that out" in str(error_from_problem(status, problem))
+    assert "the path /v1: leave that out" in str(error_from_problem(status, problem))
 
 
 def test_one_text_is_no_list_of_tags() -> None:
