@@ -1,7 +1,8 @@
-"""From Python 3.14 on, annotations are worked out when they are looked at.
+"""Reads function signatures without evaluating their annotations.
 
-Looking too early fails: they may name what is defined further down, or what only a type checker
-imports. Before, such an annotation had to be text, which never failed.
+From Python 3.14 on, annotations are evaluated on first access. That fails if they name something
+that is defined later or imported only for type checkers. Earlier versions kept such annotations as
+strings.
 """
 
 import functools
@@ -10,14 +11,16 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-# What functools copies: `__annotate__` instead of `__annotations__` from 3.14 on.
+# The annotation attribute that functools copies: `__annotate__` from 3.14 on, else
+# `__annotations__`.
 ATTRIBUTES = tuple({"__annotations__", "__annotate__"}.intersection(functools.WRAPPER_ASSIGNMENTS))
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
     def header_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Its parameters, whether or not their annotations can be worked out yet."""
+        """Returns the signature, with annotations that cannot be evaluated yet as forward
+        references."""
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
 else:
     header_of = inspect.signature

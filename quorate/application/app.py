@@ -1,7 +1,7 @@
-"""The application object: collects tasks and schedules, and submits jobs.
+"""`Scheduler`, the application object, which collects tasks and schedules and submits jobs.
 
-Holds no connection until the first call that needs one, so importing a module with tasks costs
-nothing and reaches nothing.
+It connects on the first call that needs the cluster, so importing a module with tasks does no
+I/O.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ T = TypeVar("T", bound=Task[Any])
 Work = TypeVar("Work", bound="Task[Any] | Flow")
 
 JOB_TIMEOUT_SECONDS = 3600
-"""That of a job which names none, unless the cluster's settings say otherwise."""
+"""The timeout of a job that sets none, unless the cluster's settings override it."""
 
-# All applications of this process, and who hears of new ones: tests need no configuration.
+# All applications of this process, and callbacks for new ones. The test kit finds them here.
 MADE: WeakSet[Scheduler] = WeakSet()
 ON_MADE: list[Callable[[Scheduler], None]] = []
 
@@ -73,11 +73,16 @@ AnyJob = JobRequest | tuple[str, Any] | Mapping[str, Any]
 
 
 class Scheduler:
-    """An application: its tasks, its schedules and the cluster they go to.
+    """An application: its tasks, workflows and schedules, and its connection to a cluster.
 
-    `nodes`: base URLs as a list or comma string; default QUORATE_NODES, then the local ports.
-    `key`: where the cluster asks for one; default QUORATE_KEY, then the file QUORATE_KEY_FILE.
-    `large_outputs`: where workers leave them; default QUORATE_LARGE_OUTPUTS.
+    Args:
+        nodes: Base URLs, as a list or a comma-separated string. Defaults to QUORATE_NODES, then to
+            the local ports.
+        retry_seconds: How long a request is retried while the cluster is unavailable.
+        key: The API key, if the cluster requires one. Defaults to QUORATE_KEY, then to the content
+            of the file QUORATE_KEY_FILE.
+        large_outputs: The store in which workers put large outputs. Defaults to
+            QUORATE_LARGE_OUTPUTS.
     """
 
     def __init__(
@@ -98,18 +103,20 @@ class Scheduler:
         self.reactions: list[Reaction] = []
         self.templates: dict[str, DeclaredTemplate] = {}
         self.hooks = Hooks()
-        self.queues: set[str] = set()  # that its workers serve beside those that its tasks name
+        # Queues that its workers serve in addition to the queues of its tasks.
+        self.queues: set[str] = set()
         self.worker_defaults = WorkerDefaults()
-        self.name = ""  # module:name, where `quorate` has loaded it by that
-        self.module: str = sys._getframe(1).f_globals.get("__name__", "")  # that makes it
+        self.name = ""  # `module:name`, if the `quorate` command loaded the application.
+        # The module that created the application.
+        self.module: str = sys._getframe(1).f_globals.get("__name__", "")
         self._sync: tuple[Client, LoopThread] | None = None
         self._sync_lock = threading.Lock()
         MADE.add(self)
-        for tell in ON_MADE:
-            tell(self)
+        for callback in ON_MADE:
+            callback(self)
 
     def _load_tasks(self) -> None:
-        """For a subclass whose tasks are declared elsewhere: adds those that are missing here."""
+        """Lets a subclass register tasks that are declared elsewhere and are still missing."""
 
     def _prepare_worker(self, flags: WorkerFlags) -> bool:
         """Called once by `quorate worker`, before its event loop exists. A subclass returns True if
@@ -125,9 +132,9 @@ class Scheduler:
         )
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
-        """Points the application at another cluster; for whoever loads it, before its first call.
+        """Points the application at another cluster. Call it before the first request.
 
-        `quorate worker --nodes` does this, so that jobs which submit jobs reach the same cluster.
+        `quorate worker --nodes` calls it, so that jobs submit further jobs to the same cluster.
         """
         self.nodes = node_list(nodes)
         self.client = self._new_client()
@@ -173,13 +180,24 @@ class Scheduler:
         on_failure: Successor | None = None,
         batch: Batch | None = None,
     ) -> Any:
-        """Declares a task; the options are the defaults of its jobs.
+        """Returns a decorator that declares a function as a task.
 
-        `kind` is "async" for an `async def`, else "thread". `runs_in`: of a container or pod, as in
-        `kind="container", runs_in={"image": "shop:4", "memory": "2GB"}`. Exceptions of a class in
-        `non_retryable` end the job at once. `name` defaults to the name of the function.
-        `batch`: the function is called once for many jobs. `keys` and `costs` may be functions of
-        what the job is called with: `keys={"customer": lambda page: page.customer}`.
+        Options that are not described here are job options, and become the defaults of the task's
+        jobs.
+
+        Args:
+            name: The name of the task. Defaults to the name of the function.
+            kind: Where the function runs. Defaults to "async" for an `async def`, else "thread".
+            runs_in: Settings of the container, pod or engine, as in `kind="container",
+                runs_in={"image": "shop:4", "memory": "2GB"}`.
+            keys: Values may be functions of the job's arguments, as in `keys={"customer": lambda
+                page: page.customer}`.
+            costs: Values may be functions, as for `keys`.
+            non_retryable: Exception classes that fail the job without a retry.
+            batch: Calls the function once for many jobs. See `Batch`.
+
+        Raises:
+            TaskDefinitionError: The function or an option is invalid, or the name is taken.
         """
         if callable(name):
             raise TaskDefinitionError("write @app.task() with parentheses")
@@ -237,27 +255,38 @@ class Scheduler:
         return make
 
     def lock(self, name: str, *, ttl: Duration = 30, wait: Duration | None = None) -> Lock:
-        """`async with app.lock("db:42"):`, or `with` in plain functions: one block at a time, in
-        the whole cluster. `wait`: how long to stand in its queue; None: for as long as it takes."""
+        """Returns a cluster-wide lock. Use `async with app.lock("db:42"):`, or `with` in a plain
+        function.
+
+        Args:
+            name: The name of the lock.
+            ttl: The lease, which is renewed while the block runs.
+            wait: How long to wait for the lock. None waits without a limit.
+        """
         from ..clients.resources.locks import Lock
 
         return Lock(self.client.locks, name, ttl, wait, self.sync_parts)
 
     def workflow(self, name: str) -> Flow:
-        """A graph of tasks, declared with `@flow.task(after=...)` and begun with `flow.submit`."""
+        """Returns a new workflow, a DAG of tasks. Add steps with `@flow.task(after=...)`, and start
+        a run with `flow.submit`."""
         from .flows import Flow
 
         return Flow(self, name)
 
     def chain(self, *links: Link) -> Chain:
-        """`await app.chain(find.job("/photos"), shrink, report).submit()`: one after the other. A
-        task gets what the one before it returned, `task.job(...)` what is written there."""
+        """Returns a workflow that runs the links one after the other.
+
+        Example: `await app.chain(find.job("/photos"), shrink, report).submit()`. A task receives
+        the result of the previous link. A `task.job(...)` keeps its own arguments.
+        """
         from .chains import Chain
 
         return Chain(self, links)
 
     def group(self, *links: Link) -> Group:
-        """Jobs side by side; in a chain, the next gets the list of what they returned."""
+        """Returns a workflow that runs the links in parallel. In a chain, the next link receives
+        the list of their results."""
         from .chains import Group
 
         return Group(self, links)
@@ -270,10 +299,19 @@ class Scheduler:
         payload: Any = UNSET,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[T], T]:
-        """Declares that a task runs at a cron expression, in UTC unless a `timezone` is named.
+        """Returns a decorator that runs a task on a cron schedule.
 
-        Goes above `@app.task`, or is called with a task. The id defaults to the task's name. The
-        options are those of `client.schedules.put`; what concerns jobs wins over the task's own.
+        Put it above `@app.task`, or call it with a task.
+
+        Args:
+            expression: The cron expression. It is in UTC unless you pass `timezone`.
+            id: The id of the schedule. Defaults to the name of the task.
+            payload: The payload of each job.
+            **options: The options of `client.schedules.put`. Job options override the task's.
+
+        Raises:
+            TaskDefinitionError: An option is invalid, or the id is taken.
+            PayloadInvalid: The task's function does not accept the payload.
         """
         return self._declaring(id, payload, {**options, "schedule": expression})
 
@@ -285,22 +323,31 @@ class Scheduler:
         payload: Any = UNSET,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[T], T]:
-        """Declares that a task runs every `interval`. Used like `cron`."""
+        """Returns a decorator that runs a task every `interval`. The other arguments are as for
+        `cron`."""
         return self._declaring(id, payload, {**options, "every": to_seconds(interval)})
 
     def on(
         self, event: str, *, id: str | None = None, **options: Unpack[ReactionOptions]
     ) -> Callable[[Work], Work]:
-        """Declares that each event of this name starts a task: `@app.on("payment:*")`.
+        """Returns a decorator that starts a job for each matching event: `@app.on("payment:*")`.
 
-        Goes above `@app.task`, whose function takes `event`, the name, and `body`, what was sent.
-        Called with a workflow, it begins that. The id defaults to the task's name."""
+        Put it above `@app.task`, or call it with a workflow. The function receives the event's name
+        as `event` and its payload as `body`.
+
+        Args:
+            event: The name of the event, or a pattern.
+            id: The id of the event rule. Defaults to the name of the task.
+            **options: See `ReactionOptions`.
+        """
 
         def declare(given: Work) -> Work:
             task = begun_by(self, given)
             name = id or task.name
             if any(each.name == name for each in self.reactions):
-                raise TaskDefinitionError(f"two rules of events have the id {name!r}; give another")
+                raise TaskDefinitionError(
+                    f"two event rules have the id {name!r}; give one of them another id="
+                )
             self.reactions.append(Reaction(name, event, task, options))
             return given
 
@@ -313,9 +360,17 @@ class Scheduler:
         parameters: Mapping[str, Mapping[str, Any]] | None = None,
         **options: Unpack[TemplateOptions],
     ) -> Callable[[Work], Work]:
-        """Declares a template of a task, in versions that people can go back between. Used like
-        `cron`, or called with a workflow. What callers may say follows from the function;
-        `parameters` adds to that: `{"pages": {"maximum": 100, "example": 3}}`."""
+        """Returns a decorator that declares a template: a versioned job definition with parameters,
+        which operators can run and roll back.
+
+        Put it above `@app.task`, or call it with a workflow.
+
+        Args:
+            name: The name of the template. Defaults to the name of the task or workflow.
+            parameters: Additions to the parameters that are derived from the function's signature,
+                as in `{"pages": {"maximum": 100, "example": 3}}`.
+            **options: See `TemplateOptions`.
+        """
         from .templates import declare
 
         return declare(self, name, parameters, options)
@@ -341,7 +396,9 @@ class Scheduler:
             raise TaskDefinitionError("put @app.cron / @app.every above @app.task")
         schedule_id = id or task.name
         if any(spec.id == schedule_id for spec in self.schedules):
-            raise TaskDefinitionError(f"two schedules have the id {schedule_id!r}; give another")
+            raise TaskDefinitionError(
+                f"two schedules have the id {schedule_id!r}; give one of them another id="
+            )
         check_payload(task, schedule_id, payload)
         spec = ScheduleSpec(
             id=schedule_id,
@@ -354,14 +411,15 @@ class Scheduler:
         self.queues |= {str(options["queue"])} if "queue" in options else set()
 
     async def sync_schedules(self, client: Client | None = None) -> list[ScheduleView]:
-        """Brings what is declared to the cluster: schedules, templates, and what events start; safe
-        to call any number of times."""
+        """Stores the declared schedules, templates and event rules in the cluster, and returns the
+        schedules. The call is idempotent."""
         return await declared.sync(self, client or self.client)
 
     async def submit(
         self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]
     ) -> Handle[Any]:
-        """Submits by name; the defaults of a task known here apply."""
+        """Submits a job by task name and returns its handle. If this application declares the task,
+        the task's default options apply."""
         task = self.tasks.get(name)
         if task is not None:
             return await task.submit_whole(payload, {**options})
@@ -384,10 +442,19 @@ class Scheduler:
         return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
 
     async def submit_many(self, jobs: Iterable[AnyJob], *, outbox: Any = None) -> list[Handle[Any]]:
-        """Submits in one round trip: `task.job(...)`, `(name, payload)` or
-        `{"name": ..., "payload": ..., **options}`. BatchRefused if some were refused.
+        """Submits several jobs in one round trip.
 
-        `outbox`: a database connection, with whose transaction the jobs commit."""
+        Args:
+            jobs: Each is a `task.job(...)`, a tuple `(name, payload)` or a mapping `{"name": ...,
+                "payload": ..., **options}`.
+            outbox: A database connection. The jobs commit with its open transaction.
+
+        Returns:
+            The handles, in the order of `jobs`.
+
+        Raises:
+            BatchRefused: The cluster refused some of the jobs.
+        """
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
             return await submit_to_outbox(requests, outbox)
@@ -419,7 +486,7 @@ class Scheduler:
         return job_request(name, payload, {**(task.options if task else {}), **options})
 
     def handle(self, job_id: str) -> Handle[Any]:
-        """A handle for a job known by its id."""
+        """Returns a handle for the job with this id."""
         return self.client.handle(job_id)
 
     def handle_sync(self, job_id: str) -> SyncHandle[Any]:
@@ -429,7 +496,7 @@ class Scheduler:
 
     @property
     def messages(self) -> Messages:
-        """Sends messages to jobs, also by key and with their submission, and reads their state."""
+        """The API that sends messages to jobs and reads the state that they publish."""
         return self.client.messages
 
     @property
@@ -438,7 +505,7 @@ class Scheduler:
         return cast("SyncMessages", blocking_view(self.sync_parts, "messages"))
 
     def sync_parts(self) -> tuple[Client, LoopThread]:
-        """The client for code without an event loop, and the runner of its coroutines."""
+        """Returns the client for blocking calls, and the runner of its coroutines."""
         parts = self._sync
         if parts is not None and parts[1].is_alive:
             return parts
@@ -449,8 +516,9 @@ class Scheduler:
             return self._sync
 
     async def close(self) -> None:
-        """Closes the connections, also those of `submit_sync`.
+        """Closes all connections, including those of `submit_sync`.
 
-        The application may be used again, as a test suite does that starts it many times."""
+        The application reconnects if it is used again.
+        """
         await self.client.close()
         self.use_nodes(self.nodes)

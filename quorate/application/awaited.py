@@ -1,4 +1,4 @@
-"""Calls that do nothing unless they are awaited, and say so loudly when they never were."""
+"""Logs an error when a call such as `task.submit()` is never awaited."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ logger = logging.getLogger("quorate")
 
 
 class _Call(Coroutine[Any, Any, T]):
-    """A coroutine that knows where it was made."""
+    """A coroutine that remembers the file and line that created it."""
 
     __slots__ = ("_file", "_inner", "_is_begun", "_line", "_what")
 
@@ -37,12 +37,12 @@ class _Call(Coroutine[Any, Any, T]):
 
     def throw(
         self, kind: Any, value: Any = None, trace: TracebackType | None = None
-    ) -> Any:  # as the class above declares it
+    ) -> Any:  # the signature of `Coroutine.throw`
         self._is_begun = True
         return self._inner.throw(kind if value is None else value)
 
     def close(self) -> None:
-        """Whoever closes it has decided that."""
+        """Closes the coroutine. That is deliberate, so no error is logged."""
         self._is_begun = True
         self._inner.close()
 
@@ -60,7 +60,7 @@ class _Call(Coroutine[Any, Any, T]):
 def must_be_awaited(
     function: Callable[P, Coroutine[Any, Any, T]],
 ) -> Callable[P, Coroutine[Any, Any, T]]:
-    """For coroutine functions whose result nobody misses when `await` was forgotten."""
+    """Decorates a coroutine function so that a forgotten `await` is logged as an error."""
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:

@@ -1,4 +1,4 @@
-"""How jobs of a task are gathered, so that one call of its function does the work of many."""
+"""`Batch`, the option with which one call of a task's function processes many jobs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,19 @@ SIZE_MAX = 10_000
 
 
 class Batch:
-    """`@app.task(batch=Batch(size=100, wait=60))`: the function gets a list of what up to `size`
-    jobs were submitted with, at most `wait` after the first of them came, and returns a list with
-    a result for each. An exception in that list is the end of its job alone.
+    """Makes a task process jobs in batches: `@app.task(batch=Batch(size=100, wait=60))`.
 
-    `key`: only jobs for which it gives the same come together; a function of what a job was
-    submitted with, or the name of a field. `coalesce="latest"`: of such jobs only the latest is
-    handed to the function, and its result is that of all."""
+    The function receives a list of payloads and returns a list with one result for each. An
+    exception in the returned list fails only the corresponding job.
+
+    Args:
+        size: The maximum number of jobs in a batch.
+        wait: The longest time for which the first job of a batch waits for more jobs.
+        key: A function of the payload, or the name of a field. Only jobs with equal keys share a
+            batch.
+        coalesce: With "latest", the function receives only the latest payload of a batch, and all
+            jobs of the batch get its result.
+    """
 
     __slots__ = ("coalesce", "key_of", "size", "wait_seconds")
 
@@ -41,15 +47,17 @@ class Batch:
 
 
 def check_batch(batch: Any, kind: str | None, timeout: Duration) -> None:
-    """What a task says of its batch. Raises TaskDefinitionError."""
+    """Validates the `batch` option of a task. Raises TaskDefinitionError."""
     if not isinstance(batch, Batch):
         raise TaskDefinitionError(f"write batch=Batch(size=100), not batch={batch!r}")
     if kind not in (None, "async", "thread"):
-        raise TaskDefinitionError(f"a batch runs as async or in a thread, not in a {kind}")
+        raise TaskDefinitionError(
+            f"a batch runs as async or in a thread, so it cannot have kind={kind!r}"
+        )
     try:
         timeout_seconds = to_seconds(timeout)
     except ValueError:
-        return  # which is told with what is wrong with the other options
+        return  # `check_task` reports an invalid timeout.
     if timeout_seconds <= batch.wait_seconds:
         raise TaskDefinitionError(
             f"a job's timeout begins when it joins its batch: make it longer than the batch's wait "
@@ -62,7 +70,7 @@ def _same(item: Any) -> object:
 
 
 def _field(name: str) -> Callable[[Any], object]:
-    """Of an object, or of one that came as a mapping."""
+    """Returns a function that reads this field from an object or a dict."""
     of_object, of_mapping = operator.attrgetter(name), operator.itemgetter(name)
 
     def read(item: Any) -> object:

@@ -1,10 +1,11 @@
-"""How the JSON text of a payload becomes the arguments of a function.
+"""Converts a JSON payload to the arguments of a task's function.
 
-A function with one parameter gets the payload as it is, one with several the fields of an object.
-So a payload changes its form when a function gets its second parameter, or loses it, and jobs of
-both forms are on their way then: they wait, or come from programs that are still of the other
-release. A worker therefore reads both. What an object is, its submitter has said (see
-`parsing.payload`); without that it is what fits, first as the worker's own function has it.
+A function with one parameter receives the payload itself. A function with several receives the
+fields of an object. So the payload changes its form when a function gains or loses its second
+parameter, and jobs of both forms exist during the deploy. A worker therefore reads both forms.
+
+The submitter marks which form an object has (see `parsing.payload`). For an unmarked object, the
+worker tries the form of its own function first.
 """
 
 from __future__ import annotations
@@ -30,34 +31,39 @@ Bind = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]
 Hints = Mapping[str, Any]
 
-# How texts begin of which the function decides what they mean: objects, null, none.
+# First bytes of payloads whose meaning depends on the function: an object, null, or nothing.
 OPEN = frozenset((b"{", b"n", b""))
 PUT_OFF_SECONDS_MAX = 60
-PUT_OFF_MAX = 15  # ten minutes all in all: so long a deployment may take
+PUT_OFF_MAX = 15  # About ten minutes in total, which allows for a deploy.
 FIRST_SEEN_MAX = 100_000
 
-_first_seen = OrderedDict[int, int]()  # by job: see `_times_put_off`
+_first_seen = OrderedDict[int, int]()  # by job: see `_times_deferred`
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def is_ended_job(annotation: Any) -> bool:
-    """Whether the cluster fills in such a parameter, when another job has ended."""
+    """Whether the annotation is `EndedJob`, an argument that the cluster fills in."""
     return EndedJob in members_of(annotation)
 
 
 def members_of(annotation: Any) -> tuple[Any, ...]:
-    """Of a union without None, or the annotation itself."""
+    """Returns the members of a union except None, or else the annotation itself."""
     if typing.get_origin(annotation) not in (typing.Union, UnionType):
         return (annotation,)
     return tuple(each for each in typing.get_args(annotation) if each is not NoneType)
 
 
 class Binding(msgspec.Struct, frozen=True):
-    """Of one function. `read` takes what a worker gets, `check` only what this very function would
-    be submitted with. `takes_object`: whether its first argument may be a JSON object. `read_all`:
-    of a function with one parameter, reads a list of what that takes, and `read_one` a text
-    that does not begin like one of `OPEN`."""
+    """The payload decoders of one function.
+
+    Attributes:
+        read: Decodes a payload at a worker. It accepts the forms of other releases.
+        check: Decodes only the form in which this very function is submitted.
+        takes_object: Whether the first argument may be a JSON object.
+        read_all: For a function with one parameter, decodes a list of arguments.
+        read_one: For such a function, decodes a payload whose first byte is not in `OPEN`.
+    """
 
     read: Bind
     check: Bind
@@ -67,7 +73,7 @@ class Binding(msgspec.Struct, frozen=True):
 
 
 def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
-    """For the parameters that a payload fills. An `EndedJob` is always a field."""
+    """Builds the decoders for these parameters. An `EndedJob` is always passed as a field."""
     if not takes:
         return Binding(_read_nothing, _bind_nothing)
     names = tuple(parameter.name for parameter in takes)
@@ -89,7 +95,7 @@ def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
 
 
 def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
-    """Of a function with one parameter."""
+    """Returns the decoder for a function with one parameter."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
@@ -110,7 +116,7 @@ def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bin
 
 
 def _names_first(alone: Bind, by_name: Bind, names: Sequence[str], takes_object: bool) -> Bind:
-    """Of a function that can do with the first of several arguments."""
+    """Returns the decoder for a function whose parameters after the first all have defaults."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:MARK_BYTES] == NAMED:
@@ -124,38 +130,41 @@ def _names_first(alone: Bind, by_name: Bind, names: Sequence[str], takes_object:
         except PayloadInvalid:
             fields = _fields_of(raw).keys()
             if not takes_object or names[0] in fields or (fields and fields <= set(names)):
-                raise  # names are meant
+                raise  # The object holds named arguments.
         return alone(raw)
 
     return read
 
 
 def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
-    """Of a function that needs several arguments."""
+    """Returns the decoder for a function whose arguments must come by name."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:MARK_BYTES] == NAMED:
             return _named(by_name, raw, names)
-        if raw[:MARK_BYTES] == ALONE:  # its fields are data, whatever their names
-            raise PayloadInvalid(f"it was submitted with one argument, not with {', '.join(names)}")
+        if raw[:MARK_BYTES] == ALONE:  # The object is one argument, whatever its fields are called.
+            raise PayloadInvalid(
+                "the job was submitted with one argument, but the function needs "
+                f"{', '.join(names)}"
+            )
         return by_name(raw)
 
     return read
 
 
 def _named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
-    """The submitter's function has taken these arguments. One that this function does not know is
-    of another release, whose workers may be about to start: the job is put off for them."""
+    """Decodes named arguments that the submitter has validated. An unknown name must come from
+    another release, so the job is deferred until that release's workers have started."""
     try:
         return by_name(raw)
     except PayloadInvalid as error:
         unknown = [name for name in _fields_of(raw) if name not in names]
         if unknown:
-            _put_off(f"no argument {unknown[0]!r}", error)
+            _defer(f"no argument {unknown[0]!r}", error)
         raise
 
 
-def _times_put_off(context: Context) -> int:
+def _times_deferred(context: Context) -> int:
     """How often the job has been deferred, this time included. After a restore the attempt number
     does not tell, so this process counts from the first attempt that it saw."""
     times = context.attempt - context.failures
@@ -167,23 +176,24 @@ def _times_put_off(context: Context) -> int:
     return max(times - first, 0) + 1
 
 
-def _put_off(lack: str, error: PayloadInvalid) -> None:
-    """Raises RetryLater, unless that has been done for long enough or no worker asks."""
+def _defer(lack: str, error: PayloadInvalid) -> None:
+    """Raises RetryLater, unless the job has been deferred often enough or no job is running."""
     get_context = CURRENT.get(None)
     if get_context is None:
         return
-    times = _times_put_off(get_context())
+    times = _times_deferred(get_context())
     if times <= PUT_OFF_MAX:
         raise RetryLater(
             min(2**times, PUT_OFF_SECONDS_MAX),
-            f"the function of this worker has {lack}: is it of an older release? The job waits for "
-            "another one",
+            f"the task's function on this worker has {lack}, so the worker may run an "
+            "older release. The job waits for another worker",
         ) from error
 
 
 def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
     fields: list[Any] = []
-    apart: dict[str, payloads.Decoder] = {}  # what msgspec cannot read as part of an object
+    # parameters that msgspec cannot decode as fields of a struct
+    apart: dict[str, payloads.Decoder] = {}
     for parameter in takes:
         kind = hints.get(parameter.name, Any)
         if not payloads.is_common(kind):
@@ -191,7 +201,7 @@ def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
             kind = msgspec.Raw
         if parameter.default is parameter.empty:
             fields.append((parameter.name, kind))
-        else:  # if it is not in the payload, the function's own default counts
+        else:  # If the payload lacks the field, the function's default applies.
             kind = kind if kind is Any else kind | msgspec.UnsetType
             fields.append((parameter.name, kind, msgspec.UNSET))
     shape = msgspec.defstruct("Payload", fields, kw_only=True, forbid_unknown_fields=True)
@@ -203,7 +213,7 @@ def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
         try:
             values = decode(b"{}" if raw in (b"", ABSENT) else raw)
         except PayloadInvalid:
-            if takes_job or not (rest := _without_told(raw)):
+            if takes_job or not (rest := _without_ended_job(raw)):
                 raise
             values = decode(rest)
         found = msgspec.structs.asdict(values)
@@ -217,13 +227,13 @@ def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
     return bind_fields
 
 
-def _without_told(raw: bytes) -> bytes:
-    """The payload of a job that follows another, for a function that does not ask about that one.
-    Nothing if there is no word of it."""
+def _without_ended_job(raw: bytes) -> bytes:
+    """Returns the payload of a follow-up job without the `job` field that the cluster added.
+    Returns b"" if there is no such field."""
     with suppress(msgspec.MsgspecError):
         fields = _fields_of(raw)
-        told = _fields_of(fields.pop("job", b"{}"))
-        if told.keys() >= set(EndedJob.__struct_fields__):
+        ended_job = _fields_of(fields.pop("job", b"{}"))
+        if ended_job.keys() >= set(EndedJob.__struct_fields__):
             return msgspec.json.encode(fields)
     return b""
 
@@ -231,20 +241,21 @@ def _without_told(raw: bytes) -> bytes:
 def _bind_nothing(raw: bytes) -> dict[str, Any]:
     if raw in (b"", ABSENT, NULL, b"{}") or (raw[:MARK_BYTES] in MARKS and not _fields_of(raw)):
         return {}
-    if _without_told(raw) == b"{}":
+    if _without_ended_job(raw) == b"{}":
         return {}
     raise PayloadInvalid("this task takes no payload, but one was given")
 
 
 def _read_nothing(raw: bytes) -> dict[str, Any]:
-    """The first argument that a function ever gets is one value, with no name in the payload."""
+    """Decodes the payload for a function without parameters. A single value may be meant for a
+    newer release that has a parameter, so it defers the job."""
     if raw[:MARK_BYTES] == NAMED:
         return _named(_bind_nothing, raw, ())
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
         if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
-            _put_off("no argument", error)
+            _defer("no argument", error)
         raise
 
 
@@ -257,11 +268,11 @@ def _takes_null(decode: payloads.Decoder) -> bool:
 
 
 def _bind_one(parameter: inspect.Parameter, hints: Hints, owner: str) -> tuple[Bind, bool]:
-    """The second says whether the argument may be an object."""
+    """Returns the decoder for a single argument, and whether that argument may be an object."""
     decode = payloads.decoder_for(hints.get(parameter.name, Any), owner)
     name = parameter.name
     has_default = parameter.default is not parameter.empty
-    # Without an annotation, or with one that knows no None, the default is what null can mean.
+    # If the parameter has no annotation, or one without None, null selects the default.
     left_out = (b"", ABSENT) if name in hints and _takes_null(decode) else (b"", ABSENT, NULL)
 
     def bind_one(raw: bytes) -> dict[str, Any]:

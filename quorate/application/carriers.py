@@ -1,6 +1,8 @@
-"""Where a Scheduler is expected, something else may stand that has one, such as an application with
-Celery's names. Its class has a method `__quorate_scheduler__`, which gets the name of the module in
-which it was found, and gives a Scheduler that knows all tasks."""
+"""Finds the Scheduler inside another application object, such as a Celery-compatible app.
+
+The class of such an object defines `__quorate_scheduler__`. That method takes the name of the
+module in which the object was found, and returns a Scheduler with all its tasks.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,8 @@ CARRIER = "__quorate_scheduler__"
 
 
 def scheduler_of(value: Any, module: str = "") -> Scheduler | None:
-    """None for what has none. `module`: in which it was found, if that is known."""
+    """Returns the Scheduler of `value`, or None. `module` is where the value was found, if
+    known."""
     if isinstance(value, Scheduler):
         return value
     give = getattr(type(value), CARRIER, None)

@@ -1,4 +1,4 @@
-"""Workflows in a line, for those who come from Celery: `app.chain(...)` and `app.group(...)`."""
+"""Celery-style chains and groups, built as workflows: `app.chain(...)` and `app.group(...)`."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from .app import Scheduler
 
 Wire = dict[str, Any]
-# In place of no steps at all: one that is over at once.
+# A step that completes at once. It stands in for an empty list of steps.
 NOTHING: Wire = {"id": "nothing", "wait_for": {"seconds": 0.001}}
 
 
 class GroupRun(Run):
-    """A run that ends with a group: its result is a list."""
+    """A workflow run that ends with a group, so that its result is a list."""
 
     __slots__ = ("_size",)
 
@@ -41,22 +41,25 @@ class GroupRun(Run):
         self._size = size
 
     async def result(self, timeout: Duration | None = None) -> list[Any]:
-        """What each of the last jobs returned, in their order. Raises as that of a workflow."""
+        """Returns the results of the group's jobs, in order. Raises the same errors as
+        `Run.result`."""
         found = await super().result(timeout)
         return [found] if self._size == 1 else list(found.values()) if self._size else []
 
 
 class Group:
-    """Jobs side by side; there may be none, as in a list."""
+    """Jobs that run in parallel. A group may be empty."""
 
     def __init__(self, app: Scheduler, links: Sequence[Link]) -> None:
         if any(isinstance(link, Group | Chain) for link in links):
-            raise TaskDefinitionError("a group has tasks or jobs")
+            raise TaskDefinitionError(
+                "a group takes only tasks or jobs, not other groups or chains"
+            )
         self.links = links
         self._app = app
 
     async def submit(self, *, key: str | None = None, outbox: None = None) -> GroupRun:
-        """Begins all of them. Of one `key` there is one run."""
+        """Starts all jobs and returns the run. Submissions with the same `key` share one run."""
         require_no_outbox(outbox)
         return await self._begin(self._app.client.workflows, key)
 
@@ -73,16 +76,19 @@ class Group:
 
 
 class Chain:
-    """One after the other; a group counts as one."""
+    """Tasks, jobs or groups that run one after the other."""
 
     def __init__(self, app: Scheduler, links: Sequence[Link]) -> None:
         if not links or any(isinstance(link, Chain) for link in links):
-            raise TaskDefinitionError("a chain has tasks, jobs or groups, at least one")
+            raise TaskDefinitionError(
+                "a chain takes at least one task, job or group, and no other chains"
+            )
         self.links = links
         self._app = app
 
     async def submit(self, *, key: str | None = None, outbox: None = None) -> Run:
-        """Begins the first. Of one `key` there is one run. Its result is that of the last."""
+        """Starts the chain and returns the run, whose result is that of the last link. Submissions
+        with the same `key` share one run."""
         require_no_outbox(outbox)
         return await self._begin(self._app.client.workflows, key)
 
@@ -102,29 +108,33 @@ class Chain:
 
     def _steps(self) -> Iterator[Wire]:
         before: list[str] = []
-        told: Any = UNSET  # what the links before have returned
+        previous: Any = UNSET  # A reference to the result of the previous link.
         for n, link in enumerate(self.links, 1):
             several = list(link.links) if isinstance(link, Group) else [link]
             ids = [f"{n}.{m}" if len(several) > 1 else str(n) for m in range(1, len(several) + 1)]
             for step_id, each in zip(ids, several, strict=True):
-                yield _wire(self._app, each, step_id, before, told)
+                yield _wire(self._app, each, step_id, before, previous)
             outputs = [{"$output": step_id} for step_id in ids]
-            before, told = ids or before, outputs if isinstance(link, Group) else outputs[0]
+            before, previous = ids or before, outputs if isinstance(link, Group) else outputs[0]
 
 
-def _wire(app: Scheduler, link: Link, step_id: str, before: list[str], told: Any = UNSET) -> Wire:
-    """A step as the API takes it, with the undo of its task."""
+def _wire(
+    app: Scheduler, link: Link, step_id: str, before: list[str], previous: Any = UNSET
+) -> Wire:
+    """Returns a link as a workflow step of the HTTP API, including its task's undo."""
     if isinstance(link, Task):
-        if told is UNSET:
+        if previous is UNSET:
             request = link.request(UNSET, {})
         else:
             request = job_request(link.name, UNSET, require_fixed(link.options, link.name))
-            handed = link.signature().handed(told)
-            request.payload = msgspec.Raw(msgspec.json.encode(told if handed is UNSET else handed))
+            handed = link.signature().handed(previous)
+            request.payload = msgspec.Raw(
+                msgspec.json.encode(previous if handed is UNSET else handed)
+            )
     elif isinstance(link, JobRequest):
         request = link
     else:
-        raise TaskDefinitionError(f"{link!r} is no task, job or group")
+        raise TaskDefinitionError(f"{link!r} is not a task, a job or a group")
     step = {**request.to_step(), "id": step_id, "after": before}
     task = app.tasks.get(request.name)
     if task is not None and (undo := task.undo_request()) is not None:

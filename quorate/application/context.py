@@ -1,7 +1,7 @@
-"""What a running job may know and say: its identity, its fence, progress, log and cancellation.
+"""`Context`, through which a running job reads its identity, logs, and reports progress.
 
-A Context never talks to the network; it hands everything to its port (the worker), so the same
-class serves real runs, plain calls and tests.
+A Context does no network I/O. It passes everything to its `Port` (the worker), so the same class
+serves real runs, direct calls and tests.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ __all__ = [
 StopReason = Literal["timeout", "cancelled", "shutdown", "lost", "waiting"]
 
 PROGRESS_CHARS_MAX = 1000
-WAITING_MAX = 1_000  # jobs of a worker that wait for others and hold no slot
-CROWD = 100  # of them: what jobs submit there from then on comes first
+WAITING_MAX = 1_000  # jobs per worker that may wait for other jobs without holding a slot
+# Once so many wait, jobs that are submitted from this worker's jobs are dispatched first.
+CROWD = 100
 
 
 class Port(Protocol):
-    """What a Context needs from whoever runs the job. By itself it listens to nothing."""
+    """The interface from a Context to the code that runs the job. By default it does nothing."""
 
     worker_id: str = ""
     shutdown_requested: bool = False
@@ -78,11 +79,19 @@ class InProcess(Protocol):
 
 
 class _NoPort(Port):
-    """The port of a context outside any worker: a plain call."""
+    """The port of a task that is called directly, outside a worker."""
 
 
 class Context(Calls):
-    """One attempt of one job, as its task sees it."""
+    """The context of one attempt of a job. A task receives it in a parameter `ctx: Context`.
+
+    Attributes:
+        name: The name of the task.
+        queue: The queue of the job.
+        attempt: The number of this attempt. It grows with every assignment to a worker.
+        failures: How many earlier attempts have failed.
+        max_retries: How often the job may be retried.
+    """
 
     __slots__ = (
         "_cancelled",
@@ -133,11 +142,11 @@ class Context(Calls):
         self.failures = failures
         self.max_retries = max_retries
         self.stop_at = stop_at  # on the monotonic clock; 0 = none
-        self.origin = origin  # the span that submitted the job, as W3C Trace Context has it
+        self.origin = origin  # the W3C traceparent of the span that submitted the job
         self._port: Port = port or _NoPort()
         self._cancelled = False
-        # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back) or
-        # "lost" (another worker has it by now), "waiting" (it begins anew when its wait is over).
+        # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
+        # "lost" (another worker has it by now) or "waiting" (it resumes when its wait is over).
         self.stop_reason: StopReason | None = None
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
@@ -146,49 +155,51 @@ class Context(Calls):
         self._work_done: WorkDone | None = None
         self._function: Function | None = None
         self._store: Store | None = None
-        self.threads: Threads | None = None  # that wait for calls
-        self.unawaited: Unawaited | None = None  # calls that may have been forgotten
+        self.threads: Threads | None = None  # threads that wait for durable calls
+        self.unawaited: Unawaited | None = None  # calls that may lack an `await`
         self.in_process: InProcess | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
-        self.offspring: dict[Any, Offspring] = {}  # by how it is ended
+        self.offspring: dict[Any, Offspring] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
         self.told_progress: tuple[float | None, str | None] | None = None  # the latest
 
     @property
     def job_id(self) -> str:
-        """The id under which every other part of the system knows this job."""
+        """The id of the job, as the API and the CLI show it."""
         return str(self.job_number)
 
     @property
     def key(self) -> tuple[int, int]:
-        """This attempt, by its numbers."""
+        """The pair (job number, attempt), which identifies this attempt."""
         return self.job_number, self.attempt
 
     @property
     def fence(self) -> tuple[str, int]:
-        """(job_id, attempt): pass it to outside systems so that they can refuse older attempts."""
+        """The fencing token (job_id, attempt). External systems can use it to reject older
+        attempts."""
         return self.job_id, self.attempt
 
     @property
     def worker_id(self) -> str:
-        """The worker that runs this attempt; empty outside a worker."""
+        """The id of the worker that runs this attempt. It is empty outside a worker."""
         return self._port.worker_id
 
     @property
     def trace_seed(self) -> str:
-        """Empty where the cluster sends no traces."""
+        """The seed from which trace ids are derived. It is empty if the cluster exports no
+        traces."""
         return getattr(self._port, "trace_seed", "")
 
     @property
     def trace_below(self) -> int:
-        """Which part of the jobs the cluster sends traces of, as its nodes say it."""
+        """The cluster's sampling threshold, which decides whether a job is traced."""
         return getattr(self._port, "trace_below", 0)
 
     @property
     def traceparent(self) -> str:
-        """The parent of the task's own spans, as W3C Trace Context has it: the span of this attempt
-        where the cluster sends traces, else the one that submitted the job, if that is known."""
+        """The W3C traceparent for the task's own spans. It names the span of this attempt if the
+        cluster exports traces, and otherwise the span that submitted the job, if known."""
         seed = self.trace_seed
         if not seed:
             return self.origin
@@ -196,19 +207,19 @@ class Context(Calls):
 
     @property
     def deadline(self) -> datetime | None:
-        """When this attempt will be stopped, or None."""
+        """The time at which this attempt times out, or None."""
         if not self.stop_at:
             return None
         return datetime.fromtimestamp(time.time() + self.stop_at - time.monotonic(), UTC)
 
     @property
     def cancelled(self) -> bool:
-        """True once the job has to stop: cancelled, out of time, or handed back."""
+        """True once the job has to stop, because it was cancelled, timed out or handed back."""
         return self._cancelled
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the worker is ending this attempt. A clean-up is not limited in this way."""
+        """Whether the worker is ending this attempt. False while a cancelled function cleans up."""
         return self._cancelled and not self.is_cleaning_up
 
     @property
@@ -224,13 +235,13 @@ class Context(Calls):
 
     @property
     def main_task(self) -> asyncio.Task[Any] | None:
-        """The asyncio task of an async function at a worker."""
+        """The asyncio task that runs an async function on a worker, or None."""
         find = getattr(self._port, "task_of", None)
         return None if find is None else find(self)
 
     @property
     def shutdown_requested(self) -> bool:
-        """True once the worker wants to stop; a long job may save its work and return."""
+        """True once the worker is shutting down. A long job can then save its work and return."""
         return self._port.shutdown_requested
 
     @property
@@ -251,7 +262,12 @@ class Context(Calls):
         await waiter
 
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
-        """Reports how far the job is (0..1) and what it is doing; cheap, the latest one wins."""
+        """Reports the job's progress. The call is cheap, and only the latest report is kept.
+
+        Args:
+            fraction: How much is done, from 0 to 1.
+            message: What the job is doing. It is cut to 1,000 characters.
+        """
         if fraction is not None:
             fraction = min(1.0, max(0.0, float(fraction)))
         if message is not None:
@@ -262,32 +278,50 @@ class Context(Calls):
         self._port.report_progress(self, fraction, message)
 
     def used(self, key: str, amount: int) -> None:
-        """Corrects what the job costs under the rate of its key: `ctx.used("tokens", 3100)`. Said
-        again, the last one counts."""
+        """Reports the job's actual cost for a rate limit: `ctx.used("tokens", 3100)`.
+
+        Args:
+            key: The name of one of the job's `keys`.
+            amount: The cost. It replaces the estimate and any earlier report.
+
+        Raises:
+            ValueError: `amount` is not a non-negative integer.
+        """
         if not isinstance(amount, int) or amount < 0:
-            raise ValueError(f"a cost is a whole number from 0 on, not {amount!r}")
+            raise ValueError(f"a cost must be a whole number of at least 0, not {amount!r}")
         self._port.report_used(self, key, amount)
 
     def has_used(self, cpu_us: int, memory_bytes: int) -> None:
-        """For whoever runs the job, at its end."""
+        """Reports the CPU time and memory that the job used. The executor calls it at the job's
+        end."""
         self._port.report_measured(self, cpu_us, memory_bytes)
 
     @property
     def last_checkpoint(self) -> Any:
-        """What this job has given to `checkpoint` last, in whichever attempt; None at first."""
+        """The value that any attempt of this job last passed to `checkpoint`, or None."""
         return self._done().state
 
     def checkpoint(self, state: Any) -> None:
-        """Keeps where the work is, for the next attempt on any worker: JSON, at most 16 KiB. Cheap:
-        the latest one goes to the cluster once a second, and before the result."""
+        """Saves the job's progress, which the next attempt reads from `last_checkpoint`.
+
+        The call is cheap. The worker sends the latest checkpoint once a second, and before the
+        result.
+
+        Args:
+            state: Any value that fits into 16 KiB of JSON.
+
+        Raises:
+            CheckpointTooLarge: The value is larger. The previous checkpoint is kept.
+        """
         self._done().keep(state)
 
     def step(self, name: str) -> Step:
-        """A part of the job that is done once, whatever becomes of attempts; see `Step`."""
+        """Returns a named part of the job whose progress survives retries. See `Step`."""
         return self._done().step(name)
 
     def function(self) -> Function:
-        """For steps and waits; on the event loop."""
+        """Returns the engine that runs this attempt's steps and waits. Call it on the event
+        loop."""
         if self._function is None:
             from .durable.function import Function
 
@@ -295,7 +329,7 @@ class Context(Calls):
         return self._function
 
     def step_store(self) -> Store:
-        """Where its steps are saved."""
+        """Returns the store in which the job's steps are saved."""
         if self._store is None:
             from .durable.store import NoStore
 
@@ -305,8 +339,8 @@ class Context(Calls):
 
     @property
     def refusal(self) -> RetryLater | None:
-        """Why its steps could not begin, and when to try again. Whatever the function has made of
-        that is no result."""
+        """The error with which the cluster has refused to save steps for now, or None. If it is
+        set, the job is deferred, whatever the function returns."""
         return None if self._store is None else self._store.refusal
 
     @property
@@ -315,41 +349,44 @@ class Context(Calls):
 
     @property
     def non_retryable(self) -> tuple[type[BaseException], ...]:
-        """Exceptions after which the task is not to be tried again."""
-        told = getattr(self._port, "non_retryable_of", None)
-        return () if told is None else told(self)
+        """The exception classes that fail the job without a retry."""
+        find_classes = getattr(self._port, "non_retryable_of", None)
+        return () if find_classes is None else find_classes(self)
 
     @property
     def is_full(self) -> bool:
-        """Whether as many jobs wait at this worker as may do so without a slot."""
+        """Whether this worker has reached its limit of jobs that wait without a slot."""
         return getattr(self._port, "is_full", False)
 
     def begin_again(self, payload: Any) -> bool:
-        """See `BeginAgain`. False where nobody can have the job do that."""
+        """Asks the worker to restart the job (see `BeginAgain`). Returns False if that is
+        impossible."""
         begin = getattr(self._port, "begin_again", None)
         return begin is not None and begin(self, payload)
 
     def leave(self, tasks: list[asyncio.Task[Any]]) -> None:
-        """Nothing is to be done here for long, and the cluster knows it: ends these tasks."""
+        """Suspends the function by ending these asyncio tasks. The cluster has recorded its
+        wait."""
         if (leave := getattr(self._port, "leave", None)) is not None:
             leave(self, tasks)
 
     def joined(self) -> Collection[asyncio.Future[Any]] | None:
-        """For a function that may leave: the end of its own thread, if that waits for a call of
-        this context. None: the thread is busy, and no task tells so."""
+        """Returns the futures that complete when the function's own thread ends, if that thread
+        waits for a durable call. None means that the thread is busy, so the function is not
+        idle."""
         return ()
 
     @property
     def event_loop(self) -> asyncio.AbstractEventLoop | None:
-        """On which the calls of its threads go on; None outside of a worker."""
+        """The event loop that runs durable calls made from threads. It is None outside a worker."""
         return getattr(self._port, "event_loop", None)
 
     def keep_work(self, state: bytes) -> None:
-        """A checkpoint as it is stored."""
+        """Passes an encoded checkpoint to the worker."""
         self._port.save_checkpoint(self, state)
 
     def hurry_checkpoint(self) -> None:
-        """The latest one goes to the cluster at once, with the lines that were logged before it."""
+        """Sends the latest checkpoint at once, with the lines that were logged before it."""
         if (hurry := getattr(self._port, "hurry_checkpoint", None)) is not None:
             hurry()
 
@@ -362,18 +399,26 @@ class Context(Calls):
 
     @property
     def left(self) -> bytes:
-        """What an earlier attempt has left, as it is stored."""
+        """The encoded checkpoint that an earlier attempt saved."""
         return self._left
 
     def send(self, piece: Any) -> Awaitable[None]:
-        """Gives a part of the result, any JSON, to whoever reads `job.stream()`, at once. In async
-        functions await it: it waits while the job is ahead of the cluster."""
+        """Streams a chunk to the readers of `job.stream()`.
+
+        In an async function, await the call. It waits while the cluster is behind (backpressure).
+
+        Args:
+            piece: Any value that fits into 256 KiB of JSON.
+
+        Raises:
+            PieceRefused: The chunk is larger, or earlier calls were not awaited.
+        """
         from .durable.sending import send
 
         return send(self, piece)
 
     def pass_piece(self, step: bytes, text: bytes | None) -> Awaitable[None]:
-        """A piece as it is sent. Outside of a worker nobody reads it."""
+        """Passes an encoded stream chunk to the worker. Outside a worker it is discarded."""
         from .durable.sending import DONE
 
         self.has_sent = True
@@ -382,7 +427,7 @@ class Context(Calls):
 
     @property
     def sending(self) -> Sending | None:
-        """What this attempt has sent; None if that is nothing."""
+        """The buffer of this attempt's stream chunks, or None if it has sent none."""
         find = getattr(self._port, "sending_of", None)
         return None if find is None else find(self)
 
@@ -403,19 +448,20 @@ class Context(Calls):
         self._log.append(text)
 
     def log_text(self) -> str | None:
-        """The kept log of this attempt, None when nothing was written."""
+        """Returns the log of this attempt, or None if nothing was written."""
         if self._function is not None and (held := self._function.held()):
             self.keep_log("\n".join(held))
         return None if self._log is None else self._log.text()
 
     def waits(self, more: int) -> None:
-        """For handles: the job waits for one more other job, or for one fewer (-1)."""
+        """Tells the worker that the job has begun (+1) or ended (-1) a wait, which frees its
+        slot."""
         if (report := getattr(self._port, "report_waiting", None)) is not None:
             report(self, more)
 
     @property
     def keeps_slot(self) -> bool:
-        """Whether nobody gets the job's slot while it waits for others: it runs in a process."""
+        """Whether the job keeps its slot while it waits, as a job in a pool process does."""
         return not hasattr(self._port, "report_waiting")
 
     @property
@@ -430,9 +476,10 @@ class Context(Calls):
             self.is_cleaning_up = True
 
     def request_stop(self, reason: StopReason = "cancelled") -> bool:
-        """Raises the flag and wakes `wait_cancelled`; True if someone was waiting there.
+        """Sets `cancelled` and wakes `wait_cancelled`. Returns whether any code was waiting there.
 
-        For the worker; on its event loop only."""
+        Only the worker calls it, on its event loop.
+        """
         self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
         self.is_cleaning_up = False
         self._cancelled = True
@@ -447,19 +494,24 @@ class Context(Calls):
         return bool(waiting)
 
 
-GetContext = Callable[[], Context]  # makes the Context when it is asked for the first time
+GetContext = Callable[[], Context]  # creates the Context on first use
 
-# Whoever runs a job sets it to a full Context.
+# The code that runs a job sets this variable.
 CURRENT = cast("ContextVar[GetContext]", current_job.CURRENT)
 
 
 def current() -> Context:
-    """The Context of the job that runs here, however deep. LookupError outside of a job."""
+    """Returns the Context of the running job, from anywhere in its call stack.
+
+    Raises:
+        LookupError: No job is running in this task or thread.
+    """
     try:
         get_context = CURRENT.get()
     except LookupError:
         raise LookupError(
-            "no job is running here: a worker calls the task (in a test, run_task does), and a "
-            "thread that a task began itself needs to be given its ctx"
+            "no job is running here. A context exists only while a worker, or run_task "
+            "in a test, calls the task. If the task starts a thread, pass ctx to that "
+            "thread"
         ) from None
     return get_context()

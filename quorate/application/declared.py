@@ -1,8 +1,8 @@
-"""Schedules and templates that an application declares in its code, and those that have left it.
+"""Stores an application's declared schedules, event rules and templates in the cluster.
 
-Each carries a tag that names the application, which its jobs have, too. What has the tag and is
-declared no more is told of, and deleted on request: a worker of the release before may still run,
-so no worker deletes anything by itself.
+Each schedule, and each of its jobs, has a tag that names the application. A tagged schedule that is
+no longer declared causes a warning, and is deleted only on request. Workers never delete it,
+because a worker of the previous release may still be running.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate")
 BROUGHT_AT_ONCE = 20
-FOR_ALL = frozenset({"feature_level", "forbidden"})  # what is said of one is true of all
+FOR_ALL = frozenset({"feature_level", "forbidden"})  # These errors apply to every template.
 GONE = (
-    "template %s is in the code of %s no more, and stays: `quorate templates delete %s` deletes it"
+    "template %s is no longer in the code of %s, but still exists: `quorate templates "
+    "delete %s` deletes it"
 )
 
 
@@ -42,13 +43,13 @@ def _tagged(spec: ScheduleSpec, tag: str) -> ScheduleSpec:
 
 
 async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
-    """Brings the declared schedules, rules and templates to the cluster, and warns of those that
-    left the code."""
+    """Stores the declared schedules, rules and templates, and warns about those that were removed
+    from the code."""
     specs = app.schedules
     if app.name:
         specs = [_tagged(spec, _tag(app)) for spec in specs]
     views, refused = [], None
-    for spec in specs:  # one that is refused keeps none of the others away
+    for spec in specs:  # A refused schedule does not stop the others.
         try:
             views.append(await client.schedules.ensure(spec))
         except Unavailable:
@@ -68,8 +69,8 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
     refused = await _bring_templates(app, client) or refused
     for view in await gone(app, client):
         logger.warning(
-            "schedule %s is in the code of %s no more, and goes on: `quorate schedules prune %s` "
-            "deletes such schedules",
+            "schedule %s is no longer in the code of %s, but still runs: `quorate "
+            "schedules prune %s` deletes such schedules",
             view.schedule_id,
             app.name,
             app.name,
@@ -80,23 +81,24 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
 
 
 async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | None:
-    """Mostly all are there, which one request tells. The first refusal."""
+    """Stores the templates that have changed, and returns the first error. If none has changed,
+    this takes one request."""
     if not app.templates:
         return None
     from ..wire.templates import DECLARED
 
     digests, failures = dict[str, str](), list[QuorateError]()
     for name, template in app.templates.items():
-        await asyncio.sleep(0)  # a worker has jobs by now
+        await asyncio.sleep(0)  # The worker is already running jobs.
         try:
             digests[name] = template.digest
         except QuorateError as error:
-            failures.append(_told(name, error))
+            failures.append(_log_refusal(name, error))
     code = app.name or app.module
     source = f"{DECLARED}{code}"[:LABEL_CHARACTERS_MAX]
     try:
         compared = await client.templates.compare(digests, source=source)
-        failures += await _bring(app, client, source, digests, compared.differ)
+        failures += await _store(app, client, source, digests, compared.differ)
     except Unavailable:
         raise
     except QuorateError as error:
@@ -108,16 +110,19 @@ async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | Non
     return failures[0] if failures else None
 
 
-def _told(name: str, error: QuorateError) -> QuorateError:
+def _log_refusal(name: str, error: QuorateError) -> QuorateError:
     logger.error("template %s is not stored: %s", name, error)
     return error
 
 
-async def _bring(
+async def _store(
     app: Scheduler, client: Client, source: str, digests: Mapping[str, str], names: Sequence[str]
 ) -> list[QuorateError]:
-    """All workers begin at once after a deploy, so each brings some in a random order, and looks
-    what others did. The refusals; raises those that all would get."""
+    """Stores these templates and returns the errors. Raises an error that applies to all of them.
+
+    All workers start at once after a deploy. So each stores a few templates in random order, and
+    then checks which ones are still missing.
+    """
     left, failures = [*names], list[QuorateError]()
     random.shuffle(left)
     while left:
@@ -130,7 +135,7 @@ async def _bring(
             except QuorateError as error:
                 if error.code in FOR_ALL:
                     raise
-                failures.append(_told(name, error))
+                failures.append(_log_refusal(name, error))
         if left:
             rest = {name: digests[name] for name in left}
             left = [*(await client.templates.compare(rest, source=source)).differ]
@@ -138,7 +143,7 @@ async def _bring(
 
 
 async def gone(app: Scheduler, client: Client) -> Sequence[ScheduleView]:
-    """Those that the application declared once and declares no more."""
+    """Returns the schedules that the application once declared and no longer declares."""
     if not app.name:
         return []
     tag, declared = _tag(app), {spec.id for spec in app.schedules}
@@ -150,7 +155,7 @@ async def gone(app: Scheduler, client: Client) -> Sequence[ScheduleView]:
 
 
 async def prune(app: Scheduler, client: Client) -> list[str]:
-    """Deletes them; their ids."""
+    """Deletes the schedules that are no longer declared, and returns their ids."""
     ids = [view.schedule_id for view in await gone(app, client)]
     for schedule_id in ids:
         await client.schedules.delete(schedule_id)

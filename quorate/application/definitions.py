@@ -1,7 +1,7 @@
-"""Looks at the options of tasks and schedules where they are written. What is wrong with them would
-else be told at every submission, or by a worker that has started long ago.
+"""Validates the options of tasks and schedules when they are declared.
 
-The limits are those of nodes. What depends on the cluster, such as its calendars, is left to them.
+A mistake is thus reported at import time instead of at every submission. The limits are the same as
+on the nodes. Only the nodes check what depends on the cluster, such as calendars.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _decode_job = msgspec.json.Decoder(CallbackRequest).decode
 
 
 def check_task(name: str, options: Mapping[str, Any]) -> None:
-    """Raises TaskDefinitionError."""
+    """Validates the name and the job options of a task. Raises TaskDefinitionError."""
     known = {option: value for option, value in options.items() if option != "release"}
     try:
         for option in COMPUTED:
@@ -57,8 +57,8 @@ def check_task(name: str, options: Mapping[str, Any]) -> None:
 def check_function(
     function: Callable[..., Any], name: str, non_retryable: Iterable[Any], *, is_batch: bool
 ) -> None:
-    """What can be told of it already, though its annotations may name what is defined further
-    down. Raises TaskDefinitionError."""
+    """Validates a task's function as far as forward references allow. Raises
+    TaskDefinitionError."""
     for each in non_retryable:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise TaskDefinitionError(
@@ -69,8 +69,8 @@ def check_function(
         raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
     if parameters and parameters[0].name == "self":
         logger.warning(
-            "task %s: `self` is an argument like any other, which every job has to bring; what "
-            "Celery gives by it has a parameter `ctx: Context`",
+            "task %s: `self` is an ordinary argument, which every job has to supply. For "
+            "what Celery's bind=True provides, add a parameter `ctx: Context`",
             name,
         )
     for annotation in _unreadable(function, parameters):
@@ -78,7 +78,7 @@ def check_function(
 
 
 def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> list[Any]:
-    """The annotations that no value can be read for, whatever is defined later."""
+    """Returns the annotations that cannot be decoded, whatever is defined later."""
     with suppress(Exception):  # an unfinished type may raise anything
         hints = typing.get_type_hints(function)
         kinds = [
@@ -93,8 +93,8 @@ def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Param
 
 
 def _fields(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Under their names on the wire. Tasks that follow are not asked for their jobs: what their
-    annotations name may be defined further down."""
+    """Returns the options under their names in the HTTP API. Follow-up tasks are skipped, because
+    their annotations may have forward references."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
         try:
@@ -109,24 +109,27 @@ def _is_task(option: str, value: Any) -> bool:
 
 
 def _check(decode: Any, fields: Mapping[str, Any]) -> LaterRequest:
-    """Raises ValueError or PayloadInvalid."""
+    """Validates the fields as a request. Raises ValueError or PayloadInvalid."""
     request: LaterRequest = judged(decode, payloads.encode(fields))
     return request
 
 
 def judged(decode: Callable[[bytes], Any], text: bytes) -> Any:
-    """The request that stands there, by all rules that nodes have for it. Raises ValueError."""
+    """Decodes a request and validates it by the rules that nodes apply. Raises ValueError."""
     try:
         request = decode(text)
     except msgspec.ValidationError as error:
         place = _PLACE.search(str(error))
-        told = _PLACE.sub("", str(error))
-        raise ValueError(f"{place[1]}: {told}" if place and place[1] else told) from None
+        message = _PLACE.sub("", str(error))
+        raise ValueError(f"{place[1]}: {message}" if place and place[1] else message) from None
     if broken := request.RULES.broken(request):
         raise ValueError(": ".join(filter(None, (broken[0].strip("/"), broken[1]))))
     for place_of, label in _labels(request):
         if not is_label(label):
-            raise ValueError(f"{place_of} {label!r}: write printable characters, no blanks around")
+            raise ValueError(
+                f"{place_of} {label!r}: use only printable characters, without leading or "
+                "trailing spaces"
+            )
     retry = request.retry
     if retry is not None and retry.max_seconds < retry.base_seconds:
         raise ValueError("retry: max_seconds is less than base_seconds")
@@ -141,7 +144,7 @@ def _labels(request: Any) -> Iterator[tuple[str, str]]:
 
 
 def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
-    """The same for a declared schedule."""
+    """Validates a declared schedule. Raises TaskDefinitionError."""
     try:
         followed = {k: v for k, v in spec.options.items() if not _is_task(k, v)}
         check_definition(schedule_id, {"name": spec.name, **schedule_fields(followed)})
@@ -150,18 +153,19 @@ def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
 
 
 def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
-    """What can be said of the request that makes a schedule without a cluster. Raises ValueError or
+    """Validates a schedule request as far as is possible without a cluster. Raises ValueError or
     PayloadInvalid."""
     from ..wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE, ScheduleFields
 
     if not re.match(SCHEDULE_ID, schedule_id):
-        raise ValueError(f"its id has {SCHEDULE_ID_RULE}: name one with id=")
+        raise ValueError(f"its id must have {SCHEDULE_ID_RULE}: set one with id=")
     _check(msgspec.json.Decoder(ScheduleFields).decode, body)
     check_timing(schedule_id, body)
 
 
 def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
-    """Cron lines, the zone, windows, the first and the last moment. Raises ValueError."""
+    """Validates cron expressions, time zone, windows, `start_at` and `end_at`. Raises
+    ValueError."""
     from ..wire.parsing.moments import parse_moment
     from ..wire.parsing.timing.hours import time_of_day_s
     from ..wire.parsing.timing.parse import parse
@@ -180,17 +184,17 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
                 time_of_day_s(text)
     start, end = fields.get("start_at"), fields.get("end_at")
     if start and end and parse_moment(end) <= parse_moment(start):
-        raise ValueError("end_at: this moment must come after start_at")
+        raise ValueError("end_at: the time must come after start_at")
 
 
 def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
-    """Raises PayloadInvalid if the function cannot run with what the schedule gives it."""
+    """Raises PayloadInvalid if the task's function does not accept the schedule's payload."""
     try:
         task.request(payload, {})
     except PayloadInvalid as error:
         if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode(payload):
-            return  # only the worker will see what is meant
-        told = f"schedule {schedule_id}: {error}; what it runs with is given as payload="
-        raise PayloadInvalid(told) from None
+            return  # Only the worker knows the value of a secret.
+        message = f"schedule {schedule_id}: {error}; pass the task's arguments as payload="
+        raise PayloadInvalid(message) from None
     except TaskDefinitionError:
-        return  # its annotations name what is defined further down: workers look at them
+        return  # The annotations have forward references. Workers check them later.

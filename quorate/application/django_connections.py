@@ -1,7 +1,7 @@
-"""Connections of Django's ORM, looked after around jobs as Django does it around requests.
+"""Closes stale Django database connections around jobs, as Django does around requests.
 
-Without that, a thread whose connection broke when the database restarted would fail every job after
-it, and connections would never reach the end of their CONN_MAX_AGE, which is 0 by default.
+Otherwise a thread whose connection broke in a database restart would fail every later job, and
+CONN_MAX_AGE (0 by default) would have no effect.
 """
 
 from __future__ import annotations
@@ -20,25 +20,27 @@ def are_used() -> bool:
 
 
 def _opened() -> list[Any]:
-    """Those of this thread that are in no transaction, as in a test."""
+    """Returns this thread's connections, except those in a transaction, as in a test."""
     every = sys.modules["django.db"].connections.all(initialized_only=True)
     return [each for each in every if not each.in_atomic_block]
 
 
 def refresh(context: Context | None = None, error: BaseException | None = None) -> None:
-    """Closes what is broken or too old, in this thread. Within a transaction, as in a test, nothing
-    is touched."""
+    """Closes this thread's broken or expired connections, except those in a transaction."""
     for connection in _opened():
         connection.close_if_unusable_or_obsolete()
 
 
 class SharedConnections:
-    """Of async tasks, whose queries run in one thread of Django's: a job may be reading from a
-    connection when another one ends. So what is too old is closed when none runs any more."""
+    """Manages the connections of async tasks, whose queries all run in one Django thread.
+
+    One job may be reading from a connection when another job ends. So expired connections are
+    closed only when no job is running.
+    """
 
     def __init__(self) -> None:
         self._running = 0
-        self._may_be_old = False  # else nobody has to ask that thread
+        self._may_be_old = False  # If False, there is no need to switch to Django's thread.
         from django.db.backends.signals import connection_created
 
         connection_created.connect(self._on_new, weak=False, dispatch_uid="quorate")
@@ -47,17 +49,17 @@ class SharedConnections:
         self._may_be_old = True
 
     def begin(self, context: Context) -> None:
-        """Before each job."""
+        """Counts a job that starts."""
         self._running += 1
 
     async def end(self, context: Context, error: BaseException | None) -> None:
-        """After each job. A success shows that its connection works."""
+        """Checks the connections after a job. A success proves that its connection works."""
         self._running -= 1
         if error is not None or (self._may_be_old and not self._running):
             from asgiref.sync import sync_to_async
 
-            # In a task of its own no error is being handled: asgiref would raise it once more, and
-            # put its own frames into the traceback.
+            # A new task has no current exception. Otherwise asgiref would raise that exception
+            # again, and add its own frames to the traceback.
             await asyncio.ensure_future(sync_to_async(self._refresh)())
 
     def _refresh(self) -> None:
@@ -76,7 +78,7 @@ _shared: SharedConnections | None = None
 
 
 def shared() -> SharedConnections:
-    """Those of this process."""
+    """Returns the one `SharedConnections` of this process."""
     global _shared
     if _shared is None:
         _shared = SharedConnections()

@@ -8,6 +8,6 @@ from importlib.util import find_spec
 
 
 def set_up() -> None:
-    """Before the module with the tasks is imported, as it may import models."""
+    """Calls `django.setup()`. This must precede the import of tasks, which may import models."""
     if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django") is not None:
         import_module("django").setup()

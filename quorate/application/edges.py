@@ -1,4 +1,4 @@
-"""What the steps of a workflow wait for."""
+"""The edges of a workflow's DAG: the dependencies of a step and their conditions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Plain = str | int | float | bool | None
 
 
 class Edge(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A step to wait for, and for what of it."""
+    """A dependency on a step, with the outcome or condition that satisfies it."""
 
     step: str
     on: On = "success"
@@ -22,8 +22,11 @@ class Edge(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Output:
-    """What a step returns. Compared with something plain it is for `after`: `check.output == "ok"`,
-    `check.output["total"] > 100`. What is not there counts as None."""
+    """A placeholder for the result of a step.
+
+    Compare it with a JSON scalar to get a condition for `after`, as in `check.output == "ok"` or
+    `check.output["total"] > 100`. A missing field counts as None.
+    """
 
     __slots__ = ("_pointer", "_step")
     __hash__ = None  # type: ignore[assignment]
@@ -37,7 +40,10 @@ class Output:
         return Output(self._step, f"{self._pointer}/{part}")
 
     def __bool__(self) -> bool:
-        raise TypeError("it is not there yet: compare it, as in after=check.output['total'] > 100")
+        raise TypeError(
+            "a step's output has no value until the workflow runs: compare it, as in "
+            "after=check.output['total'] > 100"
+        )
 
     def __eq__(self, value: Plain) -> Edge:  # type: ignore[override]
         return self._edge("==", value)

@@ -1,4 +1,4 @@
-"""A workflow as typed functions: the graph follows from the code.
+"""Workflows that are declared as typed functions, from which the DAG is derived.
 
     flow = app.workflow("order")
 
@@ -13,7 +13,7 @@
 
     run = await flow.submit(7)
 
-Holds no state of a run; that is the cluster's.
+A `Flow` is only a definition. The cluster holds the state of each run.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 
 class FlowNode:
-    """What others may wait for in a workflow."""
+    """A node of a workflow's DAG, on which other steps can depend."""
 
     def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any]) -> None:
         self.id = step_id
@@ -60,31 +60,31 @@ class FlowNode:
 
     @property
     def failed(self) -> Edge:
-        """For `after`: goes on if this step failed or was cancelled."""
+        """A condition for `after` that holds if this step failed or was cancelled."""
         return Edge(self.id, "failure")
 
     @property
     def ended(self) -> Edge:
-        """For `after`: goes on whatever became of this step."""
+        """A condition for `after` that holds when this step has ended, with any outcome."""
         return Edge(self.id, "ended")
 
     @property
     def output(self) -> Output:
-        """For `after`, compared with something: goes on if that is so of what this step returned,
-        as in `check.output["total"] > 100`."""
+        """This step's result, for a condition in `after` such as `check.output["total"] > 100`."""
         return Output(self.id)
 
     def at_least(self, count: int) -> Edge:
-        """For `after`: goes on once so many items have completed."""
+        """Returns a condition for `after` that holds once `count` items of `each` have
+        completed."""
         return Edge(self.id, "success", count)
 
 
 class Pause(FlowNode):
-    """Waits for an event or a time, and runs nothing."""
+    """A step that waits for an event or a time, and runs no job."""
 
 
 class Whole(FlowNode):
-    """A workflow inside of another one."""
+    """A step that is a nested workflow."""
 
     def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any], inner: Flow) -> None:
         super().__init__(flow, step_id, fields)
@@ -92,7 +92,7 @@ class Whole(FlowNode):
 
 
 class Step(FlowNode, Undoable):
-    """A task in its place of a workflow. Calling it runs the function here and now."""
+    """A step that runs a task. Calling the step calls the task's function directly."""
 
     def __init__(
         self, flow: Flow, step_id: str, task: Task[Any], fields: dict[str, Any], payload: Any
@@ -114,13 +114,13 @@ class Step(FlowNode, Undoable):
         return self._flow.declare(function, options)
 
 
-Place = FlowNode  # as programs may have it in annotations
+Place = FlowNode  # an earlier name, which programs may use in annotations
 After = FlowNode | Edge | Iterable[FlowNode | Edge]
 Join = Literal["all", "any", "ended"] | int
 
 
 class First(msgspec.Struct):
-    """What a run begins with: for each of its first steps the first argument, as in a call."""
+    """The value that a run starts with. Each root step receives it as its first argument."""
 
     value: Any
 
@@ -129,7 +129,7 @@ class First(msgspec.Struct):
 
 
 class Flow:
-    """A graph of tasks. Its tasks belong to the application, so its workers run them."""
+    """A workflow: a DAG of tasks. The tasks belong to the application, so its workers run them."""
 
     def __init__(self, app: Scheduler, name: str) -> None:
         self.name = name
@@ -137,7 +137,7 @@ class Flow:
         self._app = app
 
     def declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
-        """A task of the application, with a name from this workflow and the function."""
+        """Declares the function as a task of the application, named `<workflow>.<function>`."""
         named = {"name": f"{self.name}.{function.__name__}", **options}
         task: Task[Any] = self._app.task(**named)(function)
         return task
@@ -151,12 +151,20 @@ class Flow:
         max_parallel: int | None = None,
         **options: Any,
     ) -> Callable[[Callable[..., Any]], Step]:
-        """Declares a step; further options are those of `app.task`.
+        """Returns a decorator that declares a function as a step.
 
-        It starts when the steps in `after` have completed: all, any, or a number of them; with
-        "ended", when they are over in any way. Parameters named after earlier steps get what these
-        returned, or how they ended if they are an `EndedJob`; without `after` it waits for these.
-        With `each` it runs for every item of a list, or of what a step returned."""
+        A parameter that is named after an earlier step receives that step's result, or its outcome
+        if the parameter is an `EndedJob`.
+
+        Args:
+            after: The steps or conditions to wait for. Defaults to the steps that parameters are
+                named after.
+            join: How many of `after` must hold: "all", "any" or a number. "ended" waits until all
+                of them have ended, with any outcome.
+            each: A list, or a step that returns one. The function runs once for each item.
+            max_parallel: The maximum number of items that run at once.
+            **options: The options of `app.task`.
+        """
 
         own = {name: options.pop(name) for name in ("keys", "costs", "locks") if name in options}
 
@@ -183,7 +191,8 @@ class Flow:
         costs: Mapping[str, int] | None = None,
         locks: Iterable[str] = (),
     ) -> Step:
-        """A step that runs a task which exists, perhaps with a payload of its own."""
+        """Adds and returns a step that runs an existing task, optionally with a fixed `payload`.
+        The other arguments are as for `Flow.task`."""
         step_id = step_id or task.name
         locks = list(locks)
         check_task(step_id, {"keys": keys or {}, "costs": costs or {}, "locks": locks})
@@ -204,8 +213,8 @@ class Flow:
     def include(
         self, inner: Flow, step_id: str | None = None, *, after: After = (), join: Join = "all"
     ) -> Whole:
-        """A step that is another workflow: its first steps get what those in `after` returned, and
-        it returns what its last ones do."""
+        """Adds and returns a step that runs the workflow `inner`. Its root steps receive the
+        results of the steps in `after`, and the step's result is that of its last steps."""
         step_id = step_id or inner.name
         if inner is self:
             raise TaskDefinitionError(f"{self.name} cannot be a step of itself")
@@ -225,10 +234,20 @@ class Flow:
         after: After = (),
         join: Join = "all",
     ) -> Pause:
-        """A step that takes no slot: it completes after `duration`, `until` a moment, or when
-        somebody sends the `event`, whose payload it returns. `event` may be a function of what the
-        run was submitted with; without one within `timeout` the step fails. With `consume` it uses
-        the event up, and whoever waits for that name later needs another one."""
+        """Adds and returns a step that waits without taking a slot.
+
+        Pass exactly one of `duration`, `until` and `event`. `after` and `join` are as for
+        `Flow.task`.
+
+        Args:
+            step_id: The id of the step.
+            duration: How long to wait.
+            until: The time at which the step completes.
+            event: The name of an event, or a function that derives it from the run's input. The
+                event's payload is the step's result.
+            timeout: The step fails if the event does not arrive within this time.
+            consume: Uses the event up, so that a later wait for its name needs a new event.
+        """
         wait = {
             "event": event,
             "timeout_seconds": None if timeout is None else to_seconds(timeout),
@@ -238,7 +257,9 @@ class Flow:
         }
         wait_for = {name: value for name, value in wait.items() if value is not None}
         if len(wait_for.keys() - {"timeout_seconds", "consume"}) != 1:
-            raise TaskDefinitionError(f"{step_id} waits for one thing: a time, until or event")
+            raise TaskDefinitionError(
+                f"{step_id} must wait for exactly one thing: pass a duration, until= or event="
+            )
         pause = Pause(self, step_id, {**self._joined(step_id, after, join), "wait_for": wait_for})
         self.steps[step_id] = pause
         return pause
@@ -256,7 +277,7 @@ class Flow:
         return {"after": edges, "join": "all" if join == "ended" else join}
 
     def _asked_for(self, task: Task[Any]) -> list[Edge]:
-        """Earlier steps that parameters are named after: who says no more waits for these."""
+        """Returns the default dependencies: the earlier steps that parameters are named after."""
         parameters = header_of(task.function).parameters
         return [
             Edge(name, "ended" if _is_outcome(parameter.annotation) else "success")
@@ -265,11 +286,12 @@ class Flow:
         ]
 
     def definition(self, payload: Any = UNSET) -> list[dict[str, Any]]:
-        """The steps as the API takes them; those that wait for nobody get `payload`."""
+        """Returns the steps in the form of the HTTP API. The root steps receive `payload`."""
         return self._definition(payload, payload)
 
     def _definition(self, payload: Any, begun_with: Any) -> list[dict[str, Any]]:
-        """`begun_with`: what the whole run got, also where these steps are inside of another."""
+        """Returns the steps. `begun_with` is the input of the outermost run, even for a nested
+        workflow."""
         return [self._wire(step, payload, begun_with) for step in self.steps.values()]
 
     def _wire(self, step: FlowNode, payload: Any, begun_with: Any) -> dict[str, Any]:
@@ -295,7 +317,7 @@ class Flow:
         return wire
 
     def _payload_for(self, step: Step, payload: Any) -> Any:
-        """What its parameters say that it wants; UNSET leaves it to the server."""
+        """Returns the payload that the step's parameters ask for. UNSET lets the server choose."""
         signature = step.task.signature()
         if not (names := signature.names):
             return None
@@ -331,17 +353,25 @@ class Flow:
         client: Client | None = None,
         outbox: None = None,
     ) -> Run:
-        """Begins a run; steps that wait for nobody get the value as `task.submit(value)` takes it,
-        or all arguments in one piece as `payload`. Of one `key` there is one run, until `key_ttl`
-        (a day) after its end. Steps and undos without a `priority` or `keys` of their own have
-        these. What has not ended within `timeout` fails.
+        """Starts a run of the workflow and returns it.
 
-        Raises PayloadInvalid, and begins nothing, if one of them cannot take it."""
+        Args:
+            value: The first argument of each root step, as in `task.submit(value)`.
+            payload: The whole payload of each root step, instead of `value`.
+            key: An idempotency key. Submissions with the same key share one run.
+            key_ttl: How long the key is kept after the run has ended. Defaults to a day.
+            priority: The priority of steps and undos that set none.
+            keys: The keys of steps and undos that set none.
+            timeout: Steps that have not ended within this time fail.
+            client: The client to use instead of the application's.
+            outbox: Not supported for workflows.
+
+        Raises:
+            PayloadInvalid: A root step does not accept the input. Nothing was started.
+        """
         require_no_outbox(outbox)
         if value is not UNSET and payload is not UNSET:
-            raise TypeError(
-                f"workflow {self.name} begins with one value or with payload=, not both"
-            )
+            raise TypeError(f"workflow {self.name} takes either one value or payload=, not both")
         begins = payload if value is UNSET else First(value)
         self._check_first(begins)
         workflows = (client or self._app.client).workflows
@@ -396,7 +426,6 @@ class Flow:
 
 
 def _is_outcome(annotation: object) -> bool:
-    """Whether a parameter asks how a step ended; its annotation may be text that nothing can
-    resolve yet."""
+    """Whether the annotation is `EndedJob`. It may be a string that cannot be resolved yet."""
     told = getattr(annotation, "__forward_arg__", annotation)
     return annotation is EndedJob or str(told).rpartition(".")[2] == "EndedJob"

@@ -1,7 +1,6 @@
-"""What an application does around its jobs: at the start and end of workers and processes, before
-and after each job, and in place of the call itself.
+"""Lifecycle hooks and middleware for workers, pool processes and jobs.
 
-An application without hooks pays nothing: its functions are called as they are.
+Without hooks, task functions are called directly, with no overhead.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ Call = Callable[[], Any]
 
 
 class HookFailed(QuorateError):
-    """The application could not do what it wants to do when a worker or process starts."""
+    """A `worker_start` or `process_start` hook raised an exception."""
 
     code = "hook_failed"
 
 
 class Hooks:
-    """`app.hooks`. Each method is a decorator; hooks run in the order in which they stand, at the
-    end of a worker or process in the opposite one."""
+    """The decorators of `app.hooks`. Hooks run in the order of their registration, and stop hooks
+    in the reverse order."""
 
     def __init__(self) -> None:
         self._worker_start: list[Callable[[], Any]] = []
@@ -46,47 +45,57 @@ class Hooks:
         self._around: list[Callable[[Context, Call], Any]] = []
 
     def worker_start(self, hook: F) -> F:
-        """Once per worker, on its event loop, before it takes jobs; plain or `async def`."""
+        """Registers a plain or async hook that runs on the worker's event loop before it takes
+        jobs."""
         self._worker_start.append(hook)
         return hook
 
     def worker_stop(self, hook: F) -> F:
-        """Once per worker, on its event loop, after its last job."""
+        """Registers a hook that runs on the worker's event loop after its last job."""
         self._worker_stop.append(hook)
         return hook
 
     def process_start(self, hook: F) -> F:
-        """In each process that runs jobs, the worker's own included; a plain function."""
+        """Registers a plain function that runs at the start of each process that runs jobs,
+        including the worker's own process."""
         self._process_start.append(_plain(hook))
         return hook
 
     def process_stop(self, hook: F) -> F:
-        """The same at the end of a process, unless it is killed."""
+        """Registers a plain function that runs when such a process exits, unless it is killed."""
         self._process_stop.append(_plain(hook))
         return hook
 
     def before_job(self, hook: F) -> F:
-        """`hook(ctx)`, where the function is about to run: in its thread or process, or on the
-        loop. An exception fails the job. One with `async def` serves async tasks only."""
+        """Registers `hook(ctx)` to run before each job, in the job's thread, process or event loop.
+
+        An exception in the hook fails the job. An async hook applies only to async tasks.
+        """
         self._before.append(hook)
         return hook
 
     def after_job(self, hook: F) -> F:
-        """`hook(ctx, error)` at the same place after the function, whatever its end; `error` is
-        None for a success. What the hook raises is logged and changes nothing."""
+        """Registers `hook(ctx, error)` to run after each job, where `before_job` hooks run.
+
+        `error` is None after a success. An exception in the hook is logged and does not affect the
+        job.
+        """
         self._after.append(hook)
         return hook
 
     def around_job(self, hook: F) -> F:
-        """Middleware: `hook(ctx, call)` returns what `call()` does, or something else. One with
-        `async def` is for async tasks and awaits `call()`, a plain one is for plain functions."""
+        """Registers the middleware `hook(ctx, call)`, whose return value is the job's result.
+
+        `call()` runs the task. An async hook wraps async tasks and awaits `call()`. A plain hook
+        wraps plain functions.
+        """
         self._around.append(hook)
         return hook
 
     # -- for workers -----------------------------------------------------------------------------
 
     async def start_worker(self) -> None:
-        """Raises HookFailed."""
+        """Runs the `worker_start` hooks. Raises HookFailed."""
         for hook in self._worker_start:
             try:
                 await _settled(hook())
@@ -101,7 +110,7 @@ class Hooks:
                 logger.exception("the hook %s failed", _name(hook))
 
     def start_process(self) -> None:
-        """Raises HookFailed."""
+        """Runs the `process_start` hooks. Raises HookFailed."""
         for hook in self._process_start:
             try:
                 hook()
@@ -116,7 +125,7 @@ class Hooks:
                 logger.exception("the hook %s failed", _name(hook))
 
     def wrap(self, task: Task[Any]) -> Callable[..., Any]:
-        """The function of a task with all that is to happen around it."""
+        """Returns the task's function, wrapped in the hooks and watchers that apply to it."""
         function = task.function
         is_async = inspect.iscoroutinefunction(function)
         before = [hook for hook in self._before if is_async or not _is_async(hook)]

@@ -1,4 +1,4 @@
-"""Keys and costs that follow from what a job is called with."""
+"""Computes the `keys` and `costs` of a job from its arguments."""
 
 from __future__ import annotations
 
@@ -13,30 +13,33 @@ Values = Mapping[str, Any]
 
 
 def is_computed(options: Values) -> bool:
-    """Whether the arguments have to be known. Raises TypeError for what has no names."""
+    """Whether any key or cost is a function. Raises TypeError if either option is not a mapping."""
     if "keys" not in options and "costs" not in options:
         return False  # most tasks
     return any(callable(value) for name in COMPUTED for value in named(options, name).values())
 
 
 def named(options: Values, name: str) -> Values:
-    """The keys or costs of a task. Raises TypeError."""
+    """Returns the option `keys` or `costs`. Raises TypeError if it is not a mapping."""
     values = options.get(name) or {}
     if not isinstance(values, Mapping):
-        raise TypeError(f"{name} have names: write {name}={{'customer': ...}}")
+        raise TypeError(f"{name} must be a mapping: write {name}={{'customer': ...}}")
     return values
 
 
 def require_fixed(options: Values, task: str) -> Values:
-    """Of a job whose arguments are not known when it is described."""
+    """Rejects computed keys and costs, for a job whose arguments are not known in advance."""
     if is_computed(options):
-        raise TaskDefinitionError(f"{task} is a step of a workflow: its keys and costs are fixed")
+        raise TaskDefinitionError(
+            f"{task} is a step of a workflow, so its keys and costs must be fixed values, not "
+            "functions"
+        )
     return options
 
 
 def computed(options: Values, arguments: Values, task: str) -> dict[str, Any]:
-    """The options with texts and numbers in place of functions; a key whose function returns None
-    is left out."""
+    """Returns the options with each function replaced by its value. A key whose function returns
+    None is left out."""
     found = dict(options)
     for name in COMPUTED:
         if name in options:
@@ -60,7 +63,8 @@ def _value(value: Any, arguments: Values, where: str) -> Any:
 
 
 def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[str, Any]:
-    """By the names of its parameters; one parameter of another name gets the first argument."""
+    """Selects the job's arguments that a key function takes, by name. A single parameter with
+    another name receives the first argument."""
     parameters = header_of(function).parameters
     names = [name for name, each in parameters.items() if each.default is each.empty]
     if all(name in arguments for name in names):
@@ -68,5 +72,6 @@ def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[
     if len(names) == 1 and arguments:
         return {names[0]: next(iter(arguments.values()))}
     raise TaskDefinitionError(
-        f"{where}: its function takes {', '.join(names)}, and the job has {', '.join(arguments)}"
+        f"{where}: its function takes {', '.join(names)}, but the job's arguments are "
+        f"{', '.join(arguments)}"
     )

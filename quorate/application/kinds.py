@@ -1,4 +1,4 @@
-"""How the function of a task runs, as its declaration says it."""
+"""The `kind` of a task, which decides where its function runs."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     pass
 
 Kind = Literal["async", "thread", "process", "container", "kubernetes", "ray", "dask"]
-ELSEWHERE = ("container", "kubernetes", "ray", "dask")  # the function runs there, by another engine
-OURS = ("command", "payload", "job")  # what its job says by itself
+ELSEWHERE = ("container", "kubernetes", "ray", "dask")  # An external engine runs these.
+OURS = ("command", "payload", "job")  # payload fields that Quorate fills in
 
 
 def kind_of(
     function: Callable[..., Any], asked: Kind | None, runs_in: Mapping[str, Any] | None
 ) -> Kind:
-    """Raises TaskDefinitionError."""
+    """Validates the requested kind, or chooses the default. Raises TaskDefinitionError."""
     is_async = inspect.iscoroutinefunction(function)
     if asked == "async" and not is_async:
         raise TaskDefinitionError(f"{function.__name__} is not `async def`, so it runs in a thread")
@@ -29,20 +29,22 @@ def kind_of(
     if asked in ELSEWHERE:
         _check_place(function.__name__, asked, runs_in or {})
     elif runs_in is not None:
-        raise TaskDefinitionError(f"runs_in says more of the kinds {', '.join(ELSEWHERE)}")
+        raise TaskDefinitionError(f"runs_in applies only to the kinds {', '.join(ELSEWHERE)}")
     elif asked not in (None, "async", "thread", "process"):
         raise TaskDefinitionError(
-            f"unknown kind {asked!r}: async, thread, process, {' or '.join(ELSEWHERE)}"
+            f"unknown kind {asked!r}: use async, thread, process, {' or '.join(ELSEWHERE)}"
         )
     return asked or ("async" if is_async else "thread")
 
 
 def _check_place(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
-    """What the job of that name takes, but for what is said there."""
+    """Validates `runs_in` against the payload of the engine's built-in task."""
     import msgspec
 
     if ours := [each for each in OURS if each in runs_in]:
-        raise TaskDefinitionError(f"{name}: runs_in cannot have {ours[0]}, which the function is")
+        raise TaskDefinitionError(
+            f"{name}: runs_in cannot have {ours[0]}, because Quorate sets it to run the function"
+        )
     try:
         msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
     except msgspec.ValidationError as error:

@@ -1,7 +1,7 @@
-"""Tasks that an application declares to begin by events: `@app.on("payment:*")`.
+"""Event rules, which start a task when an event arrives: `@app.on("payment:*")`.
 
-Workers bring the rules to the cluster when they start. One whose code is gone stays until somebody
-deletes it, as a worker of the release before may still run.
+Workers store the rules in the cluster when they start. A rule that is removed from the code stays
+until an operator deletes it, because a worker of the previous release may still be running.
 """
 
 from __future__ import annotations
@@ -25,8 +25,12 @@ if TYPE_CHECKING:
 
 
 class ReactionOptions(TypedDict, total=False):
-    """`when={"currency": "EUR"}`: only if the event says so. `key="customer"`: the field that says
-    whose it is; jobs of one key begin in their order, or as `on_conflict` says."""
+    """The options of `app.on`.
+
+    `when={"currency": "EUR"}` matches only events with these field values. `key="customer"` names
+    the field that becomes the job's key. Jobs with the same key start in order, unless
+    `on_conflict` says otherwise.
+    """
 
     when: Mapping[str, Any]
     key: str
@@ -36,7 +40,8 @@ class ReactionOptions(TypedDict, total=False):
 
 
 class Reaction(msgspec.Struct, frozen=True):
-    """What follows its jobs may be defined further down, so the rule is made when workers start."""
+    """A declared event rule. The request is built when a worker starts, because follow-up tasks may
+    be defined later."""
 
     name: str
     event: str
@@ -44,10 +49,12 @@ class Reaction(msgspec.Struct, frozen=True):
     options: ReactionOptions
 
     def rule(self) -> RuleRequest:
-        """Raises TaskDefinitionError."""
+        """Returns the request that stores this rule. Raises TaskDefinitionError."""
         about = f"@app.on({self.event!r}) of task {self.task.name}"
         if is_computed(self.task.options):
-            raise TaskDefinitionError(f"{about}: its keys and costs have to be fixed")
+            raise TaskDefinitionError(
+                f"{about}: its keys and costs have to be fixed values, not functions"
+            )
         when = [
             {"op": "==", "value": value, "pointer": _pointer(name)}
             for name, value in self.options.get("when", {}).items()
@@ -58,15 +65,15 @@ class Reaction(msgspec.Struct, frozen=True):
             job["key"] = _pointer(self.options["key"])
         try:
             # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
-            said = payloads.encode({"event": self.event, "job": job, "when": when})
-            return msgspec.json.decode(said, type=RuleRequest)
+            encoded = payloads.encode({"event": self.event, "job": job, "when": when})
+            return msgspec.json.decode(encoded, type=RuleRequest)
         except (msgspec.ValidationError, PayloadInvalid) as error:
             raise TaskDefinitionError(f"{about}: {error}") from None
 
 
 def begun_by(app: Scheduler, given: Any) -> Task[Any]:
-    """The task that an event begins. A workflow gets one, which submits it once, whoever repeats
-    that. Raises TaskDefinitionError for anything else."""
+    """Returns the task that an event starts. For a workflow, it declares a task that submits the
+    workflow idempotently. Raises TaskDefinitionError for anything else."""
     if given in app.tasks.values():
         task: Task[Any] = given
         return task
@@ -84,5 +91,5 @@ def begun_by(app: Scheduler, given: Any) -> Task[Any]:
 
 
 def _pointer(name: str) -> str:
-    """To a field, or as RFC 6901 has it."""
+    """Converts a field name to a JSON Pointer (RFC 6901). A pointer is returned unchanged."""
     return name if name.startswith("/") else f"/{name}"

@@ -1,8 +1,7 @@
-"""How a function takes its arguments: where the context goes, and how a submission that is written
-like a call becomes one payload.
+"""Reads the signature of a task's function, and turns the arguments of `submit` into a payload.
 
-What such a call means follows from the function and from how it is written, never from the values:
-they may come from whoever fills in a form.
+The meaning of a call depends only on the function and on how the call is written. It never depends
+on the values, which may be untrusted input.
 """
 
 from __future__ import annotations
@@ -28,25 +27,33 @@ from .context import Context
 
 logger = logging.getLogger("quorate")
 
-# Without the latest: a function may have had a parameter of that name before.
+# `outbox` was added later, so existing functions may have a parameter with that name.
 OPTIONS = frozenset(SubmitOptions.__annotations__) - {"outbox"}
 BATCH_RULE = (
-    "the function of a batch has one parameter, the list of what its jobs were submitted with"
+    "the function of a batch has one parameter, which receives the list of its jobs' payloads"
 )
 
 
 class Signature(msgspec.Struct, frozen=True):
-    """Of one function. `names`: its parameters without the context; the first `positional` of them
-    may be given by position.
+    """How one function takes its arguments.
 
-    `bind` reads what a worker gets. `check` says whether the function can be submitted with it;
-    `check_early` goes without the `job: EndedJob` that the cluster adds when that job has ended.
-
-    `is_named`: the payload holds the arguments by name. `needs_names`: no single value will do, so
-    an object can be nothing else than all of them. `is_told_alone`: one value will do, and might be
-    taken for all of them. `needed`: the names without a default. `asks_for_nothing`: it runs
-    without a payload, and cannot take what the cluster says of other jobs. `read_all`
-    and `read_one`: see `Binding`."""
+    Attributes:
+        context: The parameter that receives the Context, if any.
+        bind: Decodes a payload at a worker.
+        check: Validates a payload at submission.
+        check_early: Like `check`, but without the `job: EndedJob` that the cluster adds later.
+        names: The parameters, without the context.
+        positional: How many of `names` may be passed by position.
+        is_named: The payload holds the arguments by name.
+        is_told_alone: One argument is enough, and it could be mistaken for the whole payload.
+        needs_names: A single object cannot be one argument, so it must be the whole payload.
+        does_with_one: At most one argument is required.
+        needed: The parameters without a default.
+        asks_for_nothing: The function needs no payload, and cannot take the cluster's report of
+            other jobs.
+        read_all: See `Binding`.
+        read_one: See `Binding`.
+    """
 
     context: str | None
     bind: Bind
@@ -65,16 +72,17 @@ class Signature(msgspec.Struct, frozen=True):
     read_one: payloads.Decoder | None = None
 
     def marked(self, payload: bytes) -> bytes:
-        """The payload with what a worker has to know that has another release of the function."""
-        if not self.names:  # only an empty one is left, which old workers know by its two letters
+        """Marks the payload as one argument or as named arguments, for workers of other
+        releases."""
+        if not self.names:  # The payload is empty, and old workers recognise that only as `{}`.
             return payload
         return marked(payload, NAMED if self.is_named else ALONE)
 
     def split(
         self, args: Sequence[Any], given: Mapping[str, Any], owner: str
     ) -> tuple[Any, dict[str, Any]]:
-        """The payload and the options of a submission that was written like a call, or has
-        `payload=` for all arguments in one piece. Raises TypeError like a call."""
+        """Splits the arguments of `submit` into the payload and the job options. Raises TypeError
+        if they do not fit the function."""
         if len(args) == 1 and not self.is_named and not (given and given.keys() & self.names):
             return args[0], dict(given)  # most submissions
         if "payload" in given and "payload" not in self.names:
@@ -93,14 +101,14 @@ class Signature(msgspec.Struct, frozen=True):
             if name in named:
                 if name not in OPTIONS:
                     raise TypeError(f"{owner} got two values for {name}")
-                options[name] = named[name]  # the argument has its value, so this is the option
+                options[name] = named[name]  # The argument came by position, so this is the option.
             named[name] = value
         for name in named:
             if name in OPTIONS and name not in self.names[: len(args)]:
                 place = f"in payload={{{name!r}: ...}}" if self.is_named else "by position"
                 raise TypeError(
-                    f"{owner}: {name} is an argument and an option of the job, too: give the "
-                    f"argument {place}, and the option as with_options({name}=...)"
+                    f"{owner}: {name} is both an argument and an option of the job: give "
+                    f"the argument {place}, and the option as with_options({name}=...)"
                 )
         if not self.is_named:
             return named[self.names[0]], options
@@ -115,7 +123,7 @@ class Signature(msgspec.Struct, frozen=True):
         others = sorted(options.keys() & set(self.names) - OPTIONS)
         if args or others:
             raise TypeError(
-                f"{owner}: payload= has all arguments in one piece, so give no others "
+                f"{owner}: payload= holds all arguments, so do not pass any others "
                 f"({', '.join(others) or 'by position'})"
             )
         return given["payload"], options
@@ -128,7 +136,7 @@ class Signature(msgspec.Struct, frozen=True):
         return is_whole
 
     def might_be_all(self, args: Sequence[Any]) -> bool:
-        """Whether earlier releases would have taken this value for all arguments."""
+        """Whether earlier releases would have treated the first argument as the whole payload."""
         value = args[0] if args else None
         return (
             isinstance(value, Mapping)
@@ -140,20 +148,20 @@ class Signature(msgspec.Struct, frozen=True):
         )
 
     def given(self, payload: Any) -> Any:
-        """For a request, with what `marked` says if it is an object."""
+        """Returns the payload for a request. A mapping is encoded and marked (see `marked`)."""
         if not isinstance(payload, Mapping):
             return payload
         return msgspec.Raw(self.marked(payloads.encode(payload)))
 
     def handed(self, value: Any) -> Any:
-        """The payload of a call with one value, which may be a reference to what a job returns.
-        UNSET: the value itself."""
+        """Returns the payload that passes `value`, perhaps a reference to a job's result, as the
+        first argument. UNSET means that the value itself is the payload."""
         is_needed = self.is_named and self.is_told_alone
         return self.given({self.names[0]: value}) if is_needed else UNSET
 
 
 def _is_object(value: Any) -> bool:
-    """Whether it is an object in JSON: a mapping, a dataclass, a model, the text of one."""
+    """Whether the value encodes to a JSON object, as a mapping, dataclass or model does."""
     if isinstance(value, (str, int, float, list, tuple, NoneType)):
         return False  # most values
     return isinstance(value, Mapping) or payloads.encode(value).lstrip()[:1] == b"{"
@@ -161,11 +169,12 @@ def _is_object(value: Any) -> bool:
 
 @cache
 def _warn_of_whole(owner: str, name: str) -> None:
-    """Programs were written like this before there was `payload=`. Where the value is anybody's, he
-    sets the other arguments, too."""
+    """Warns, once per task, about a style from before `payload=`. If the value is untrusted, its
+    author controls the other arguments too."""
     logger.warning(
-        "task %s: an object that was submitted is taken for all arguments in one piece, as %s can "
-        "be none; say so with payload=..., and check what comes from others",
+        "task %s: the submitted object is treated as the whole payload, because %s "
+        "cannot be an object. Pass it as payload=... to make that explicit, and validate "
+        "untrusted input",
         owner,
         name,
     )
@@ -173,17 +182,17 @@ def _warn_of_whole(owner: str, name: str) -> None:
 
 @cache
 def _warn(owner: str, name: str) -> None:
-    """Once for each task: the values may be anybody's."""
+    """Warns only once per task, because untrusted values could otherwise flood the log."""
     logger.warning(
-        "task %s: a mapping that was submitted is the argument %s, though it looks like all "
-        "arguments in one piece; these are submitted with payload=...",
+        "task %s: the submitted mapping is passed as the argument %s, although it looks "
+        "like the whole payload. To pass all arguments as one mapping, use payload=...",
         owner,
         name,
     )
 
 
 def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Parameter]:
-    """Raises TaskDefinitionError if one has no name that a payload could give."""
+    """Returns the parameters. Raises TaskDefinitionError if one cannot be passed by name."""
     parameters = list(header_of(function).parameters.values())
     for parameter in parameters:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -199,13 +208,15 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
     takes = [p for p in parameters if p.name != context]
     binding = early = bind(takes, hints, f"task {name}")
-    told = [p for p in takes if is_ended_job(hints.get(p.name))]  # by the cluster
-    if any(p.name == "job" for p in told):
+    ended_jobs = [
+        p for p in takes if is_ended_job(hints.get(p.name))
+    ]  # The cluster fills these in.
+    if any(p.name == "job" for p in ended_jobs):
         takes_early = [p.replace(default=None) if p.name == "job" else p for p in takes]
         early = bind(takes_early, hints, f"task {name}")
-    own = [p for p in takes if p not in told]
+    own = [p for p in takes if p not in ended_jobs]
     needed = tuple(p.name for p in own if p.default is p.empty)
-    is_named = len(takes) > 1 or bool(told)
+    is_named = len(takes) > 1 or bool(ended_jobs)
     takes_any = any(p.name == "job" for p in takes) or (binding.takes_object and not is_named)
     returns = hints.get("return", Any)
     positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in takes)
@@ -222,7 +233,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         needs_names=len(needed) > 1 or (is_named and not (binding.takes_object and positional)),
         does_with_one=len(needed) < 2 and bool(own),
         needed=needed,
-        asks_for_nothing=not (needed or told or takes_any),
+        asks_for_nothing=not (needed or ended_jobs or takes_any),
         read_all=binding.read_all,
         read_one=binding.read_one,
     )
@@ -236,7 +247,7 @@ def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
 
 
 def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
-    """Of a function that takes a list, as each of its jobs is submitted: with one item of it."""
+    """Returns the signature with which a batch task is submitted: one item of its list."""
     whole = read_signature(function, name)
     if whole.context is not None or len(whole.names) != 1:
         raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
@@ -244,7 +255,9 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     (parameter,) = header_of(function).parameters.values()
     items = hints.get(parameter.name, list)
     if items is not Any and typing.get_origin(items) not in (None, list, Sequence):
-        raise TaskDefinitionError(f"task {name}: {parameter} of a batch is a list")
+        raise TaskDefinitionError(
+            f"task {name}: the parameter {parameter} of a batch must be a list"
+        )
     hints[parameter.name] = (*typing.get_args(items), Any)[0]
     binding = bind([parameter], hints, f"task {name}")
     returns = (*typing.get_args(whole.returns), Any)[0] if whole.returns else None

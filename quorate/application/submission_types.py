@@ -1,9 +1,9 @@
-"""What type checkers take as a submission of a task: a call of its function, with options by name.
+"""Types with which checkers validate `task.submit(...)`: the function's arguments plus job options.
 
-No checker can add names to those of a function. So there is an overload for each option that may
-stand beside named arguments; what is named there is looked at when the job is submitted. Without an
-option the call is checked as the function itself. What fits nothing gets the last overload, whose
-parameter no value has: else mypy would show all of them.
+A type checker cannot add keywords to a function's signature. So there is one overload for each
+option, in which the other keywords are checked only at runtime. A call without options is checked
+against the function itself. No value satisfies the last overload, which exists so that mypy does
+not list all overloads in its error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ..clients.requests import Successor as Next
     from ..clients.views import EndedJob
     from .durable.sync_context import (
-        SyncContext as Context,  # functions that take any take this one
+        SyncContext as Context,  # fits a parameter of either context class
     )
 
     A = TypeVar("A")
@@ -31,21 +31,22 @@ if TYPE_CHECKING:
     P = ParamSpec("P")
     X = TypeVar("X")
     F_co = TypeVar("F_co", covariant=True)  # the function
-    G_co = TypeVar("G_co", covariant=True)  # what the call gives
+    G_co = TypeVar("G_co", covariant=True)  # what the call returns
     A_contra = TypeVar("A_contra", contravariant=True)
 
     class ArgumentOf(Protocol[F_co]):
-        """No value is one: the size of an object is no function."""
+        """A type that no value satisfies, because `__sizeof__` never returns a function."""
 
         def __sizeof__(self) -> F_co: ...  # type: ignore[override]
 
     class Named(Protocol[A_contra]):
-        """A function that has its context by name only."""
+        """A function whose context is a keyword-only parameter."""
 
         def __call__(self, a: A_contra, /, *, ctx: Context) -> Any: ...
 
     class Like(Protocol[F_co, G_co]):
-        """Takes what the function F_co takes, and options; gives a G_co."""
+        """A callable that takes the arguments of the function F_co plus job options, and returns
+        G_co."""
 
         @overload  # type: ignore[performance-limit]
         def __call__(self: Like[Callable[P, Any], X], *args: P.args, **kwargs: P.kwargs) -> X: ...

@@ -1,8 +1,7 @@
-"""What type checkers and editors see of a task: the signature of its function.
+"""Types that show a task to type checkers and editors with the signature of its function.
 
-At runtime every task is a plain `Task`; nothing of this exists then. What a call of the function
-may look like, its submission may too, with options of the job added by name. The context is
-filled in, so no caller has to give it.
+They do not exist at runtime, where every task is a plain `Task`. A submission takes the function's
+arguments plus job options. Callers never have to pass the context.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
     F_co = TypeVar("F_co", covariant=True)  # the function
 
     class TypedTask(Task[R], Generic[R, F_co]):
-        """A task that knows its function."""
+        """A task that is typed with the signature of its function."""
 
         @overload
         def __call__(
@@ -67,19 +66,20 @@ if TYPE_CHECKING:
         def job(self) -> Like[F_co, JobRequest]: ...
 
     class AwareTask(TypedTask[R, F_co], Generic[R, F_co]):
-        """Of a function whose first parameter is its context: F_co is without it, as jobs are."""
+        """A task whose first parameter is the context. F_co is its signature without the
+        context."""
 
         def __call__(  # type: ignore[override]
             self: AwareTask[Any, Callable[P, X]], ctx: Context, /, *args: P.args, **kwargs: P.kwargs
         ) -> X: ...
 
     class BatchTask(TypedTask[R, F_co], Generic[R, F_co]):
-        """Submitted with one item, called with a list of them."""
+        """A batch task, which is submitted with one item and called with a list of items."""
 
         def __call__(self, items: Sequence[Any], /) -> Any: ...  # type: ignore[override]
 
     class BatchDecorator(Protocol):
-        """What `app.task(batch=...)` returns."""
+        """The decorator that `app.task(batch=...)` returns."""
 
         @overload
         def __call__(
@@ -99,7 +99,7 @@ if TYPE_CHECKING:
         ) -> BatchTask[R, Callable[[A], R]]: ...
 
     class TaskOptions(TypedDict, total=False):
-        """Of `app.task`."""
+        """The keyword options of `app.task`."""
 
         queue: str | None
         priority: Priority | None
@@ -126,7 +126,7 @@ if TYPE_CHECKING:
         on_failure: Successor | None
 
     class TaskDecorator(Protocol):
-        """What `app.task(...)` returns."""
+        """The decorator that `app.task(...)` returns."""
 
         @overload
         def __call__(

@@ -1,6 +1,6 @@
-"""A function as a task: how it is called, submitted and bound to a payload.
+"""`Task`, which wraps a function and submits jobs for it.
 
-The function itself stays untouched, so that calling the task is an ordinary unit test.
+The function itself is unchanged, so a unit test can call the task directly.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from .batches import Batch
 
 R = TypeVar("R")
-# After what else than an exception a job runs again, as long as it has retries: its timeout, the
-# end of its process, and the end of its worker, which hands it back.
+# The causes other than an exception after which a job runs again: a timeout, a crash of its
+# process, and the shutdown of its worker.
 INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
 NO_TIMEOUT_SECONDS = 10 * 31_536_000.0  # A job with this timeout leaves the limit to its worker.
 
@@ -60,7 +60,7 @@ class Task(Undoable, Generic[R]):
         batch: Batch | None = None,
         runs_in: Mapping[str, Any] | None = None,
     ) -> None:
-        """`is_plain`: a function that does not say where it runs, so the worker decides."""
+        """`is_plain` marks a plain function without a `kind`, for which the worker chooses one."""
         self.app = app
         self.function = function
         self.name = name
@@ -70,7 +70,7 @@ class Task(Undoable, Generic[R]):
         self.is_plain = is_plain
         self.batch = batch
         self.runs_in = runs_in or {}
-        self.outbox: Any = None  # of `with_options`
+        self.outbox: Any = None  # set by `with_options`
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self._signature: Signature | None = None
@@ -83,7 +83,7 @@ class Task(Undoable, Generic[R]):
         return f"<Task {self.name} ({self.kind})>"
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Runs the function here and now; a missing context is filled in."""
+        """Calls the function directly, without a cluster. A missing context is filled in."""
         name = self.signature().context
         if name is None:
             return self.function(*args, **kwargs)
@@ -96,14 +96,16 @@ class Task(Undoable, Generic[R]):
             return self.function(*args, **kwargs)
 
     def signature(self) -> Signature:
-        """Worked out at first use, when forward references can be resolved."""
+        """Returns the signature. It is read on first use, when forward references can be
+        resolved."""
         if self._signature is None:
             read = read_signature if self.batch is None else read_batch_signature
             self._signature = read(self.function, self.name)
         return self._signature
 
     def with_options(self, **options: Unpack[SubmitOptions]) -> Self:
-        """This task with other options for its jobs: `f.with_options(delay=60).submit(a, b)`."""
+        """Returns a copy of the task with other job options: `f.with_options(delay=60).submit(a,
+        b)`."""
         changed = copy(self)
         changed.outbox = options.pop("outbox", self.outbox)
         changed.options = {**self.options, **options}
@@ -118,23 +120,29 @@ class Task(Undoable, Generic[R]):
         return task
 
     def job(self, *args: Any, **kwargs: Any) -> JobRequest:
-        """A request that `Scheduler.submit_many`, `on_success` and `on_failure` take; written like
-        `submit`, but that a parameter `job: EndedJob` is left to the cluster."""
+        """Returns a job request without submitting it, for `Scheduler.submit_many`, `on_success`
+        or `on_failure`.
+
+        It takes the same arguments as `submit`. The cluster fills in a parameter `job:
+        EndedJob`.
+        """
         if self.outbox is not None:
-            raise TypeError("write submit_many([task.job(...)], outbox=connection)")
+            raise TypeError(
+                "task.job() takes no outbox: write submit_many([task.job(...)], outbox=connection)"
+            )
         signature = self.signature()
         request = self._call(args, kwargs, signature.check_early)
-        # A parameter that may be an object would get all that a successor is told.
+        # A parameter that accepts objects would receive the whole payload of a follow-up job.
         if signature.names and not (signature.is_named or signature.is_told_alone):
             request._is_for(signature.names[0])
         return request
 
     def request(self, payload: Any, options: Mapping[str, Any]) -> JobRequest:
-        """A request with a payload as it is. PayloadInvalid unless the function can take it."""
+        """Returns a request with this whole payload. Raises PayloadInvalid if it does not fit."""
         return self._checked(payload, options, self.signature().check)
 
     def known_options(self, payload: Any) -> Mapping[str, Any]:
-        """Its options for a job with this payload, where keys and costs follow from that."""
+        """Returns the task's options, with keys and costs computed for this payload."""
         if not is_computed(self.options):
             return self.options
         request = self.request(payload, {})
@@ -149,7 +157,7 @@ class Task(Undoable, Generic[R]):
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
-            if OUTPUT_MARK in raw and not is_open:  # the worker will see what is meant
+            if OUTPUT_MARK in raw and not is_open:  # The worker resolves the reference.
                 return request
             raise PayloadInvalid(f"task {self.name}: {error}") from None
         if raw[:1] == b"{":
@@ -170,27 +178,37 @@ class Task(Undoable, Generic[R]):
             if not signature.might_be_all(args):
                 raise
             raise PayloadInvalid(
-                f"{error}; all arguments in one piece are submitted with payload=..."
+                f"{error}; to pass all arguments as one mapping, use payload=..."
             ) from None
 
     @must_be_awaited
     async def submit(self, *args: Any, **kwargs: Any) -> Handle[R]:
-        """Submits one job, written like a call of the function; options of the job are added by
-        name: `await resize.submit("a.jpg", width=200, key="a")`. Concurrent calls share requests.
+        """Submits one job: `await resize.submit("a.jpg", width=200, key="a")`.
 
-        `outbox`: a database connection, with whose transaction the job commits.
+        Concurrent calls share HTTP requests.
 
-        Raises PayloadInvalid, and submits nothing, if the function cannot take the arguments."""
+        Args:
+            *args: Arguments of the function.
+            **kwargs: Arguments of the function, and job options. With `outbox`, a database
+                connection, the job commits with that connection's transaction.
+
+        Returns:
+            The handle of the job.
+
+        Raises:
+            PayloadInvalid: The function does not accept the arguments. Nothing was submitted.
+        """
         outbox = self._take_outbox(kwargs, self.signature().names)
         return await self._submitted(self._call(args, kwargs), outbox)
 
     async def submit_whole(self, payload: Any, options: dict[str, Any]) -> Handle[R]:
-        """`submit` with the payload in one piece."""
+        """Like `submit`, but takes the whole payload instead of separate arguments."""
         outbox = self._take_outbox(options)
         return await self._submitted(self.request(payload, options), outbox)
 
     def _take_outbox(self, options: dict[str, Any], names: Sequence[str] = ()) -> Any:
-        """A parameter of that name is an argument. Tests that keep jobs in memory need none."""
+        """Pops the `outbox` option, unless the function has a parameter with that name. Returns
+        None in tests that keep jobs in memory."""
         given = options.pop("outbox", None) if "outbox" not in names else None
         found = self.outbox if given is None else given
         return found if self.app.client.has_outbox else None
@@ -222,7 +240,8 @@ class Task(Undoable, Generic[R]):
     async def submit_many(
         self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
     ) -> list[Handle[R]]:
-        """One job for each in one round trip, as `submit(payload)` would make it."""
+        """Submits one job for each item, as `submit(item)` would, in one round trip. Returns the
+        handles in order."""
         requests, outbox = self._many(payload_list, options)
         if outbox is not None:
             return await submit_to_outbox(requests, outbox)
@@ -247,7 +266,8 @@ class Task(Undoable, Generic[R]):
         return requests, task._take_outbox({})
 
     def _alike(self, given: Sequence[Any]) -> Sequence[JobRequest]:
-        """The same requests, made together; none where each of them has to be looked at."""
+        """The fast path: builds all requests at once. Returns () if each must be built
+        separately."""
         signature = self.signature()
         if signature.read_all is None or is_computed(self.options):
             return ()
@@ -271,8 +291,10 @@ class Task(Undoable, Generic[R]):
         def convert(output: Any) -> R:
             try:
                 value: R = read(output)
-            except (ValueError, PayloadInvalid) as error:  # other libraries' are ValueErrors, too
-                raise QuorateError(f"the output of {self.name} does not fit: {error}") from error
+            except (ValueError, PayloadInvalid) as error:  # Other libraries raise ValueError too.
+                raise QuorateError(
+                    f"the output of {self.name} does not fit its return annotation: {error}"
+                ) from error
             return value
 
         self._converter = convert

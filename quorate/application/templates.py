@@ -1,7 +1,7 @@
-"""Templates that an application declares beside its tasks: `@app.template()`.
+"""Templates that an application declares with `@app.template()`.
 
-Parameters, their types, bounds and defaults come from the function. Workers bring the templates to
-the cluster when they start, by one request for all that are as they were; see `declared`.
+Parameters, with their types, bounds and defaults, are derived from the function. Workers store
+changed templates in the cluster when they start; see `declared`.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ TRIGGERS = frozenset({"schedule", "every", "at", "any_of"})
 
 
 class TemplateOptions(ScheduleOptions, total=False):
-    """Those of its jobs. With `schedule`, `every`, `at` or `any_of` it makes schedules, and takes
-    the options of these, too."""
+    """The job options of a template. With `schedule`, `every`, `at` or `any_of`, the template
+    creates schedules, and also takes schedule options."""
 
     schedule: str
     every: Duration
@@ -47,8 +47,8 @@ class TemplateOptions(ScheduleOptions, total=False):
 
 
 class DeclaredTemplate:
-    """What annotations name may be defined further down, so the content is made when workers
-    start."""
+    """A declared template. Its content is built when a worker starts, because annotations may have
+    forward references."""
 
     def __init__(
         self,
@@ -64,15 +64,15 @@ class DeclaredTemplate:
 
     @cached_property
     def content(self) -> bytes:
-        """The same from every process that has this code. Raises TaskDefinitionError."""
+        """The encoded template, which is identical in every process. Raises TaskDefinitionError."""
         is_flow = isinstance(self.made, Flow)
-        tasks = _begun(self.made) if isinstance(self.made, Flow) else [self.made]
+        tasks = _root_tasks(self.made) if isinstance(self.made, Flow) else [self.made]
         try:
             found: dict[str, Parameter] = {}
             for task in tasks:
                 found |= _parameters(task, self.parameters)
             if unknown := [name for name in self.parameters if name not in found]:
-                raise ValueError(f"no function of it has a parameter {unknown[0]}")
+                raise ValueError(f"none of its functions has a parameter {unknown[0]}")
             said = TemplateContent(_first_line(self.made), found)
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
@@ -87,7 +87,7 @@ class DeclaredTemplate:
 
     @cached_property
     def digest(self) -> str:
-        """By which the cluster knows it. Raises TaskDefinitionError."""
+        """The hash by which the cluster recognises this version. Raises TaskDefinitionError."""
         return digest_of(self.content)
 
     def _definition(self, kind: str) -> dict[str, Any]:
@@ -95,15 +95,15 @@ class DeclaredTemplate:
             return {"name": self.made.name, "steps": self.made.definition(_Placeholders(None))}
         options = {**self.made.options, **self.options}
         if is_computed(options):
-            raise ValueError("its keys and costs have to be fixed")
-        options = {name: _steady(value) for name, value in options.items()}
+            raise ValueError("its keys and costs have to be fixed values, not functions")
+        options = {name: _in_stable_order(value) for name, value in options.items()}
         fields = option_fields(options) if kind == "job" else schedule_fields(options)
         payload = _placeholders(self.made)
         return {**fields, "name": self.made.name, **({"payload": payload} if payload else {})}
 
 
 class _Placeholders(First):
-    """What a workflow begins with: for each of its first steps its own parameters."""
+    """The input of a workflow template: each root step gets placeholders for its own parameters."""
 
     def of(self, task: Task[Any]) -> Any:
         return _placeholders(task)
@@ -115,22 +115,22 @@ def _placeholders(task: Task[Any]) -> dict[str, Any]:
     return told if signature.is_named or not told else told[signature.names[0]]
 
 
-def _begun(flow: Flow) -> list[Task[Any]]:
-    """The tasks of the steps that wait for nobody."""
+def _root_tasks(flow: Flow) -> list[Task[Any]]:
+    """Returns the tasks of the workflow's root steps."""
     found: list[Task[Any]] = []
     for step in flow.steps.values():
         if isinstance(step, Pause) and callable(step.fields["wait_for"].get("event")):
-            told = f"step {step.id} waits for an event whose name follows from the run"
+            told = f"step {step.id} waits for an event whose name depends on the run's input"
             raise TaskDefinitionError(f"a template of {flow.name} cannot be made: {told}")
         if isinstance(step, Whole) and not step.fields["after"]:
-            found += _begun(step.inner)
+            found += _root_tasks(step.inner)
         elif isinstance(step, Step) and not step.fields["after"] and step.fields["each"] is None:
             found.append(step.task)
     return found
 
 
-def _steady(value: Any) -> Any:
-    """Sets have another order in every process, and each would be a version of its own."""
+def _in_stable_order(value: Any) -> Any:
+    """Sorts a set. Its order differs between processes, and each order would be a new version."""
     return sorted(value, key=str) if isinstance(value, set | frozenset) else value
 
 
@@ -138,7 +138,7 @@ def _steady(value: Any) -> Any:
 
 
 def _parameters(task: Task[Any], said: Mapping[str, Mapping[str, Any]]) -> dict[str, Parameter]:
-    """What the function takes. Raises ValueError."""
+    """Derives the template's parameters from the function. Raises ValueError."""
     hints = typing.get_type_hints(task.function, include_extras=True)
     known = header_of(task.function).parameters
     found = {}
@@ -156,17 +156,17 @@ def _parameters(task: Task[Any], said: Mapping[str, Mapping[str, Any]]) -> dict[
 def _default(name: str, value: Any) -> Any:
     if isinstance(value, date) and value.isoformat()[:10] == datetime.now().date().isoformat():
         raise ValueError(
-            f"the default of {name} is of today, so each day would make a version: write None, and "
-            "take the day in the function"
+            f"the default of {name} is today's date, so each day would create a new "
+            "version: use None, and read the date in the function"
         )
-    return msgspec.json.decode(secret.resolved_payload(payloads.encode(_steady(value))))
+    return msgspec.json.decode(secret.resolved_payload(payloads.encode(_in_stable_order(value))))
 
 
 def _fields_of(hint: Any) -> dict[str, Any]:
-    """The type of a parameter with its bounds, as far as they have words for it."""
+    """Returns the type and bounds of an annotation, as far as a template can express them."""
     try:
         kind: Any = msgspec.inspect.type_info(hint)
-    except (TypeError, NotImplementedError):  # of pydantic and the like
+    except (TypeError, NotImplementedError):  # a type of pydantic or a similar library
         return {"type": "any"}
     fields: dict[str, Any] = {}
     while True:
@@ -221,16 +221,20 @@ def declare(
     parameters: Mapping[str, Mapping[str, Any]] | None,
     options: Mapping[str, Any],
 ) -> Callable[[Any], Any]:
-    """What `app.template` returns."""
+    """Returns the decorator of `app.template`."""
 
     def take(given: Any) -> Any:
         if not isinstance(given, Flow) and given not in app.tasks.values():
             raise TaskDefinitionError("put @app.template above @app.task, or call it with a flow")
         if isinstance(given, Flow) and options:
-            raise TaskDefinitionError("a template of a workflow has no options of jobs")
+            raise TaskDefinitionError(
+                "a template of a workflow takes no job options: set them on its steps"
+            )
         known = name or given.name
         if known in app.templates:
-            raise TaskDefinitionError(f"two templates have the name {known!r}; give another")
+            raise TaskDefinitionError(
+                f"two templates have the name {known!r}; give one of them another name"
+            )
         app.queues |= {str(options["queue"])} if "queue" in options else set()
         app.templates[known] = DeclaredTemplate(known, given, parameters or {}, options)
         return given
@@ -239,6 +243,6 @@ def declare(
 
 
 def _first_line(given: Any) -> str:
-    """Of what its function says of itself."""
+    """Returns the first paragraph of the function's docstring."""
     function = getattr(given, "function", None)
     return (inspect.getdoc(function) or "").partition("\n\n")[0].replace("\n", " ")[:2_000]

@@ -1,5 +1,5 @@
-"""What takes back the effect of a task, whoever asks for that: a workflow, or a function that has
-called it."""
+"""Undo (saga compensation): the task that reverses the effect of a workflow step or a called
+task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Undoable:
-    """A task, or the step of a workflow."""
+    """A task or a workflow step, for which an undo can be declared."""
 
     undo_task: Task[Any] | None = None
 
@@ -37,15 +37,18 @@ class Undoable:
     def undo(
         self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]
     ) -> Any:
-        """Declares what takes back what this has done when a later part of the work fails: it takes
-        `job: EndedJob`. Options, if there are any, are those of `app.task`."""
+        """Declares the decorated function as the undo (saga compensation), which runs when a later
+        part of the work fails.
+
+        The function takes `job: EndedJob`. The options are those of `app.task`.
+        """
         if function is None:
             return partial(self._declare_undo, options)
         return self._declare_undo(options, function)
 
     def _declare_undo(self, options: Mapping[str, Any], function: Callable[..., Any]) -> Task[Any]:
         if self.undo_task is not None:
-            raise TaskDefinitionError(f"{self._title} has an undo: {self.undo_task.name}")
+            raise TaskDefinitionError(f"{self._title} already has an undo: {self.undo_task.name}")
         self.undo_task = self._declare(function, options)
         return self.undo_task
 
@@ -53,9 +56,11 @@ class Undoable:
         raise NotImplementedError
 
     def undo_request(self) -> JobRequest | None:
-        """As the cluster submits it when the time has come."""
+        """Returns the request that the cluster submits to run the undo, or None if there is no
+        undo."""
         if self.undo_task is None:
             return None
         options = require_fixed(self.undo_task.options, self.undo_task.name)
-        options = {**options, "release": ANY}  # it may run when that of today is long gone
+        # The undo may run long after the current release is gone.
+        options = {**options, "release": ANY}
         return job_request(self.undo_task.name, UNSET, options)

@@ -1,6 +1,6 @@
-"""What watches the submissions and jobs of this process: error trackers, traces, metrics.
+"""Observers of this process's submissions and jobs, such as error trackers, tracing and metrics.
 
-`quorate.integrations` registers them. Without any, neither a submission nor a job pays for it.
+`quorate.integrations` registers them. Without watchers there is no overhead.
 """
 
 from __future__ import annotations
@@ -20,34 +20,37 @@ if TYPE_CHECKING:
     from .tasks import Task
 
 
-# What became of an attempt. `stopped`: somebody asked for it, or another worker has the job.
+# The outcome of an attempt. "stopped" means that it was told to stop, or another worker has the
+# job.
 Outcome = Literal["completed", "failed", "retried", "postponed", "stopped"]
-SEEN = "_quorate_seen"  # set on an exception that left the function, which was watched
+SEEN = "_quorate_seen"  # set on an exception that the watchers have already seen
 
 
 class Watcher(SubmissionWatcher):
-    """Each method does nothing by itself. What one raises is logged, and hurts no job."""
+    """The base class of watchers. An exception in one of its methods is logged and affects no
+    job."""
 
     def running(self, context: Context, task: Task[Any]) -> AbstractContextManager[Any]:
-        """Around the function of a task, in its thread or process; it sees what is raised."""
+        """Returns a context manager that is entered around the task's function, in its thread or
+        process."""
         return nullcontext()
 
     def failed(self, context: Context, error_type: str, message: str, outcome: Outcome) -> None:
-        """An attempt has failed outside of the function, or its process has died."""
+        """Called when an attempt has failed outside the function, or its process has died."""
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
-        """An attempt at this worker, of whatever kind, has ended."""
+        """Called when any attempt on this worker has ended."""
 
 
 def watch(watcher: Watcher, *, is_first: bool = False) -> None:
-    """From now on, for this process; in place of an earlier one of its kind. The first one that
-    knows a trace hands it to jobs."""
+    """Registers a watcher for this process, replacing any earlier one of the same class. The first
+    watcher that has a trace context passes it to submitted jobs."""
     others = [each for each in WATCHERS if type(each) is not type(watcher)]
     WATCHERS[:] = [watcher, *others] if is_first else [*others, watcher]
 
 
 def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function of a task, with them around it."""
+    """Returns the task's function, wrapped in the registered watchers."""
     if not WATCHERS:
         return function
 
@@ -75,13 +78,13 @@ def _running(task: Task[Any]) -> Iterator[None]:
         with within_all(lambda watcher: watcher.running(context, task)):
             yield
     except BaseException as error:
-        with suppress(Exception):  # a class of the user's may refuse new attributes
+        with suppress(Exception):  # A user's class may refuse new attributes.
             setattr(error, SEEN, True)
         raise
 
 
 def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:
-    """Of an attempt whose function has ended like this."""
+    """Returns the outcome of an attempt whose function has returned, or has raised `error`."""
     if error is None:
         return "completed"
     if context.stop_reason not in (None, "timeout"):
@@ -100,7 +103,7 @@ def _failure(context: Context, *, is_final: bool) -> Outcome:
 def tell_failed(
     context: Context, error_type: str, message: str, error: BaseException | None, *, is_final: bool
 ) -> None:
-    """A failure that the function itself has not raised; those have been seen."""
+    """Reports a failure to the watchers, unless they saw the function raise it."""
     causes = (error, error.__cause__ if error is not None else None)
     if any(getattr(each, SEEN, False) for each in causes):
         return
@@ -111,7 +114,7 @@ def tell_failed(
 
 
 def tell_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:
-    """An attempt at this worker has ended."""
+    """Reports the end of an attempt to the watchers."""
     for watcher in WATCHERS:
         with harmless():
             watcher.ended(name, queue, seconds, outcome)

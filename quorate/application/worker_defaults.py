@@ -1,4 +1,4 @@
-"""What an application wants of its workers."""
+"""Worker settings that are passed between an application and `quorate worker`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class WorkerDefaults(msgspec.Struct, frozen=True, kw_only=True):
-    """What an application wants of `quorate worker` where no flag says otherwise."""
+    """An application's defaults for `quorate worker`. Command-line flags override them."""
 
     slots: int | None = None
     processes: int | None = None
@@ -16,7 +16,7 @@ class WorkerDefaults(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkerFlags(msgspec.Struct, frozen=True, kw_only=True):
-    """What the command line says about a worker, for an application that prepares itself for it."""
+    """The worker's command-line flags, as passed to `Scheduler._prepare_worker`."""
 
     name: str | None = None
     queues: list[str] | None = None

@@ -96,7 +96,7 @@ async def test_what_cannot_be_asked_is_said_and_not_tried_again(app: Scheduler) 
     async with Worker(app):
         for what, why in (
             ("bytes", "ask for a simpler type"),
-            ("lock", "has no form: ask for a bool, int"),
+            ("lock", "cannot be shown as a form: ask for a bool, int"),
             ("long", "length <= 1000 - at the question"),
             ("nowhere", "there is no channel 'nowh': create a channel with `quorate channels set`"),
         ):

@@ -32,7 +32,7 @@ async def test_a_schedule_that_left_the_code_is_told_and_deleted_on_request(
         assert "in the code" not in caplog.text
         (stored,) = await new.sync_schedules()
         assert stored.tags == ["night", "declared-in:shop:app"]
-        assert "schedule clean is in the code of shop:app no more, and goes on" in caplog.text
+        assert "schedule clean is no longer in the code of shop:app, but still runs" in caplog.text
         assert await declared.prune(new, new.client) == ["clean"]
         left = [view.schedule_id for view in await new.client.schedules.list()]
         assert sorted(left) == ["others", "report"]

@@ -98,7 +98,7 @@ def test_what_cannot_be_one_is_told() -> None:
     @app.task()
     def odd(day: date = date.today()) -> None: ...  # noqa: B008  (what is refused here)
 
-    with pytest.raises(TaskDefinitionError, match="each day would make a version"):
+    with pytest.raises(TaskDefinitionError, match="each day would create a new version"):
         _ = app.templates["odd"].content
     with pytest.raises(TaskDefinitionError, match="another"):
         app.template("odd")(app.tasks["odd"])
@@ -168,5 +168,5 @@ async def test_a_worker_that_starts_undoes_no_rollback(caplog: pytest.LogCapture
             assert await job.result(20) == "2026-12-24"
             assert (await job.job()).priority == 1
         await release(url, {"other": 1}, chance).sync_schedules(client)
-        assert "template t is in the code of shop:app no more" in caplog.text
+        assert "template t is no longer in the code of shop:app" in caplog.text
         assert declared.BROUGHT_AT_ONCE > 1

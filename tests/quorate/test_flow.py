@@ -160,7 +160,7 @@ def test_steps_are_done_once_and_hand_on_their_results() -> None:
 def test_what_is_too_large_or_no_json_is_refused_and_the_last_one_stays() -> None:
     ctx = ContextStub()
     ctx.checkpoint({"page": 1})
-    with pytest.raises(CheckpointTooLarge, match="16384 are kept"):
+    with pytest.raises(CheckpointTooLarge, match="the limit is 16384"):
         ctx.checkpoint("x" * 17_000)
     with pytest.raises(PayloadInvalid):
         ctx.checkpoint(object())

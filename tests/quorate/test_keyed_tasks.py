@@ -61,7 +61,9 @@ def test_a_function_of_other_arguments_is_refused() -> None:
     def one(value: int) -> int:
         return value
 
-    with pytest.raises(TaskDefinitionError, match="takes left, right, and the job has value"):
+    with pytest.raises(
+        TaskDefinitionError, match="takes left, right, but the job's arguments are value"
+    ):
         one.job(1)
 
 

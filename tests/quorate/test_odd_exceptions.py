@@ -92,7 +92,9 @@ def test_of_very_many_exceptions_the_nearest_are_told(error: BaseException) -> N
     text = short_traceback(error)
     assert str(error) in text
     assert text.count("ValueError") < 20
-    assert text.endswith(f"[more than {EXCEPTIONS_MAX} exceptions belong to it]")
+    assert text.endswith(
+        f"[more than {EXCEPTIONS_MAX} exceptions are chained or grouped with this one]"
+    )
 
 
 def test_a_few_exceptions_are_told_as_python_does() -> None:

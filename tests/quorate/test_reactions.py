@@ -58,7 +58,7 @@ async def test_a_second_event_of_a_task_needs_an_id(capsys: pytest.CaptureFixtur
 
 def test_two_rules_need_two_ids() -> None:
     app = Scheduler()
-    with pytest.raises(TaskDefinitionError, match="'book'; give another"):
+    with pytest.raises(TaskDefinitionError, match="'book'; give one of them another id="):
 
         @app.on("payment:*")
         @app.on("refund:*")

@@ -150,7 +150,7 @@ def count(order: Order | None = None, copies: int = 1) -> None: ...
             lambda: confirm.job(payload={"order": {"number": 1}, "copis": 2}),
             "unknown field `copis`",
         ),
-        (lambda: count.job({"copies": 2}), "in one piece are submitted with payload="),
+        (lambda: count.job({"copies": 2}), "as one mapping, use payload="),
     ],
 )
 def test_what_does_not_fit_is_told_of_what_was_meant(given: Callable[[], Any], told: str) -> None:

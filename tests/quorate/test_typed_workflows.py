@@ -131,7 +131,7 @@ async def test_a_run_waits_for_an_event_and_a_time() -> None:
         async def ship(charge: int, paid: dict[str, int]) -> int:
             return charge + paid["sum"]
 
-        with pytest.raises(TaskDefinitionError, match="waits for one thing"):
+        with pytest.raises(TaskDefinitionError, match="must wait for exactly one thing"):
             flow.wait("wrong", 5, event="a")
         async with Worker(app, slots=1):
             run = await flow.submit(42, priority="high", keys={"customer": "c1"})
@@ -341,7 +341,7 @@ async def test_what_a_step_returned_chooses_the_next_one() -> None:
         async def few() -> str:
             return "few"
 
-        with pytest.raises(TypeError, match="not there yet"):
+        with pytest.raises(TypeError, match="no value until the workflow runs"):
             flow.wait("both", 1, after=[rows > 1 if rows else rows])
         async with Worker(app):
             assert [await (await flow.submit(n)).result("1min") for n in (2, 3)] == ["few", "many"]

@@ -1,4 +1,4 @@
-"""What is told of a failed attempt: the text of its exception and where it was raised."""
+"""Describes a failed attempt: the message, type and traceback of its exception."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ from ...errors import PayloadInvalid, RetryLater
 from ..context import LOG_BYTES_MAX
 
 TRACEBACK_FRAMES = 6
-MESSAGE_CHARS_MAX = 2000  # of an exception's text, as it goes to the cluster
-EXCEPTIONS_MAX = 100  # that belong together: Python takes a second to show some thousands
-EXCEPTIONS_SHOWN = 10  # where there are more
+MESSAGE_CHARS_MAX = 2000  # of the exception message that is sent to the cluster
+# Of chained and grouped exceptions. Python needs a second to format a few thousand.
+EXCEPTIONS_MAX = 100
+EXCEPTIONS_SHOWN = 10  # how many are listed if there are more than EXCEPTIONS_MAX
 RECORD_CHARS_MAX = 64 * 1024  # of a traceback in the worker's own log
 RETRY_AFTER_SECONDS_MAX = 86_400
 HERE = str(Path(__file__).parents[2])
@@ -37,8 +38,8 @@ NO_MASK = Mask()
 
 
 class ToldError(Exception):
-    """Stands for what was raised in another process, which has told of it. An exception of the
-    user's may have attributes of the same names, and mean something else by them."""
+    """Stands in for an exception that another process raised and has already logged. Code must
+    check the class, because a user's exception may have attributes with the same names."""
 
     error_type = ""
     traceback_text = ""
@@ -46,10 +47,10 @@ class ToldError(Exception):
 
 
 def text_of(error: BaseException) -> str:
-    """Its message, as far as the cluster takes it; never an exception of its own."""
+    """Returns the exception's message, cut to the cluster's limit. Never raises."""
     try:
         return str(error)[:MESSAGE_CHARS_MAX]
-    except BaseException as broken:  # a class of the user's whose __str__ fails
+    except BaseException as broken:  # A user's class may have a broken __str__.
         return f"{type(error).__name__} (its text cannot be made: {type(broken).__name__})"
 
 
@@ -63,18 +64,18 @@ def is_built_in(error: BaseException) -> bool:
 
 
 def type_name(error: BaseException) -> str:
-    """Of the exception that the function raised, also where that was in another process."""
+    """Returns the class name of the exception, or of the original in another process."""
     return (isinstance(error, ToldError) and error.error_type) or type(error).__name__
 
 
 def is_postponed(error: BaseException) -> bool:
-    """Whether it says that the job only came too early."""
+    """Whether the exception defers the job (`RetryLater`) instead of failing it."""
     return isinstance(error, RetryLater) or (isinstance(error, ToldError) and error.postpones)
 
 
 def trace_of(error: BaseException) -> str:
-    """What the job's log keeps of it. Of the built-in tasks the message says it all; where they
-    raise it helps nobody."""
+    """Returns the traceback for the job's log. It is empty for invalid payloads and built-in tasks,
+    whose messages are enough."""
     if isinstance(error, PayloadInvalid):
         return ""
     if isinstance(error, ToldError):
@@ -83,10 +84,10 @@ def trace_of(error: BaseException) -> str:
 
 
 def retry_after_ms(error: BaseException) -> int | None:
-    """When another attempt is of use, if the exception says so by `retry_after_seconds`."""
+    """Returns the retry delay that the exception asks for in `retry_after_seconds`, if any."""
     try:
         seconds = pause_seconds(getattr(error, "retry_after_seconds", None))  # type: ignore
-    except Exception:  # there is none, or a class of the user's looks up its attributes by itself
+    except Exception:  # The attribute is missing, or a user's `__getattr__` failed.
         return None
     if isnan(seconds):
         return None
@@ -99,20 +100,22 @@ def short_traceback(error: BaseException) -> str:
 
 
 def _formatted(error: BaseException, frames: int | None = None) -> str:
-    """As Python shows it, in a time that does not grow with all that led to it."""
+    """Formats the exception as Python does, in bounded time however many exceptions are related."""
     trace, related = own_trace(error), list(islice(_related(error), EXCEPTIONS_MAX + 1))
     if len(related) <= EXCEPTIONS_MAX:
-        with suppress(Exception):  # Python asks them for notes, and some look that up and fail
+        with suppress(Exception):  # A user's `__getattr__` may fail when Python reads `__notes__`.
             return "".join(traceback.format_exception(type(error), error, trace, frames)).rstrip()
     lines = ["Traceback (most recent call last):\n", *traceback.format_tb(trace, frames)]
     lines += [f"{type(each).__name__}: {text_of(each)}\n" for each in related[:EXCEPTIONS_SHOWN]]
     if len(related) > EXCEPTIONS_MAX:
-        lines.append(f"[more than {EXCEPTIONS_MAX} exceptions belong to it]")
+        lines.append(
+            f"[more than {EXCEPTIONS_MAX} exceptions are chained or grouped with this one]"
+        )
     return "".join(lines).rstrip()
 
 
 def _related(error: BaseException) -> Iterator[BaseException]:
-    """It, its parts, and what led to it."""
+    """Yields the exception and, recursively, its causes, contexts and group members."""
     seen, rest = {id(error)}, deque([error])
     while rest:
         each = rest.popleft()
@@ -125,7 +128,7 @@ def _related(error: BaseException) -> Iterator[BaseException]:
 
 
 def own_trace(error: BaseException) -> TracebackType | None:
-    """From the first frame that is not of this package, or of the thread that it began."""
+    """Returns the traceback without its leading frames of Quorate and of the thread pool."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith((HERE, THREADS)):
         trace = trace.tb_next
@@ -133,7 +136,7 @@ def own_trace(error: BaseException) -> TracebackType | None:
 
 
 def stack_of(thread: threading.Thread) -> str:
-    """Where a thread is at this moment, without the frames of this package; "" if it is in none."""
+    """Formats the current stack of a thread, without Quorate's frames. The result may be empty."""
     frame = sys._current_frames().get(thread.ident or 0)
     frames = traceback.extract_stack(frame)[-TRACEBACK_FRAMES:] if frame is not None else []
     own = [each for each in frames if each.filename != "<string>"]
@@ -149,13 +152,13 @@ def log_failure(
     error: BaseException | None,
     mask: Mask = NO_MASK,
 ) -> None:
-    """The ERROR record of a failed attempt. A process tells of its own ones: it has the
-    exception, and the worker only its text."""
+    """Logs a failed attempt at level ERROR. A pool process logs its own failures, because the
+    worker receives only the text of the exception."""
     if isinstance(error, ToldError):
         return
     try:
         _log_failure(key, task, error_type, message, error, mask)
-    except Exception:  # a filter or handler of the user's fails: the job has ended all the same
+    except Exception:  # A user's log filter or handler failed. That must not affect the job.
         traceback.print_exc()
 
 
@@ -172,27 +175,27 @@ def _log_failure(
         return
     job_id, attempt = key
 
-    def shown_of(text: str) -> str:
+    def sanitized(text: str) -> str:
         return masked(safe(mask(text)))
 
-    shown = _shown(error)
+    shown = _exc_info(error)
     record = logger.makeRecord(
         *(logger.name, logging.ERROR, __file__, 0, "job %d (%s) failed at attempt %d: %s: %s"),
-        (job_id, task, attempt, error_type, shown_of(message)),
+        (job_id, task, attempt, error_type, sanitized(message)),
         shown,
         extra={"job_id": str(job_id), "task": task, "attempt": attempt},
     )
     if shown is not None:
-        # Formatters take this text instead of making one that a handler may be unable to write.
-        record.exc_text = shown_of(_formatted(shown[1])[:RECORD_CHARS_MAX])
+        # Formatters use this masked, encodable text instead of formatting the exception again.
+        record.exc_text = sanitized(_formatted(shown[1])[:RECORD_CHARS_MAX])
     logger.handle(record)
 
 
-def _shown(
+def _exc_info(
     error: BaseException | None,
 ) -> tuple[type[BaseException], BaseException, TracebackType | None] | None:
-    """The exception, unless its message says it all. Of a function that was out of time: where it
-    was."""
+    """Returns `exc_info` for the log record, or None if the message is enough. After a timeout, the
+    traceback shows where the function was stopped."""
     if isinstance(error, CancelledError) and error.__cause__ is not None:
         error = error.__cause__
     if error is None or isinstance(error, PayloadInvalid) or is_built_in(error):

@@ -1,7 +1,7 @@
-"""A task may fork, as old code does: `if os.fork() == 0: ...; sys.exit()`.
+"""Ends a child process that a task has forked: `if os.fork() == 0: ...; sys.exit()`.
 
-The child has a copy of the worker. Where it comes back from the task's function it would go on as a
-second one, with the same connections and jobs, so it ends there, as a program of its own would.
+The child is a copy of the worker. If it returned from the task's function, it would continue as a
+second worker with the same connections and jobs. So it exits at that point.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ EXIT_FAILED = 1
 is_child = False
 
 
-def _look() -> None:
+def _note_fork() -> None:
     global is_child
     is_child = CURRENT.get(None) is not None
 
 
 def end_child(error: BaseException | None) -> None:
-    """To be called where the function of a job has returned, or has raised `error`. Does nothing in
-    the process that began the job."""
+    """Exits if this process was forked by a job. Call it when the job's function has returned or
+    has raised `error`."""
     if not is_child:
         return
-    with suppress(BaseException):  # whatever fails, nothing of the worker may run here
+    with suppress(BaseException):  # The child must exit whatever fails here.
         if error is not None and not isinstance(error, SystemExit):
             traceback.print_exception(error)
         sys.stdout.flush()
@@ -37,12 +37,12 @@ def end_child(error: BaseException | None) -> None:
 
 
 def _exit_code(error: BaseException | None) -> int:
-    """As Python ends."""
-    told = error.code if isinstance(error, SystemExit) else error
-    if told is None:
+    """Returns the exit code that Python would use for this exception."""
+    code_or_error = error.code if isinstance(error, SystemExit) else error
+    if code_or_error is None:
         return 0
-    return told & 0xFF if isinstance(told, int) else EXIT_FAILED
+    return code_or_error & 0xFF if isinstance(code_or_error, int) else EXIT_FAILED
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_look)
+    os.register_at_fork(after_in_child=_note_fork)

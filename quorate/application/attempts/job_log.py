@@ -1,4 +1,4 @@
-"""The log that an attempt leaves, and the logger that writes to it."""
+"""The log of one attempt, and the logger that writes to it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where t
 
 
 class BoundedLog:
-    """Lines of one attempt, oldest dropped first; safe to write from any thread."""
+    """The log lines of one attempt. The oldest lines are dropped first. It is thread-safe."""
 
     __slots__ = ("_bytes", "_dropped", "_lines", "_lock")
 
@@ -39,7 +39,7 @@ class BoundedLog:
                 self._dropped = True
 
     def text(self) -> str:
-        """Everything kept, with a first line that says so if something was dropped."""
+        """Returns the kept lines, preceded by a notice if any were dropped."""
         with self._lock:
             lines = list(self._lines)
         if self._dropped:
@@ -57,7 +57,7 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
     def process(
         self, msg: Any, kwargs: MutableMapping[str, Any]
     ) -> tuple[Any, MutableMapping[str, Any]]:
-        """Adds the fence to every record as `job_id` and `attempt`."""
+        """Adds `job_id` and `attempt` to every record."""
         extra = {"job_id": self._context.job_id, "attempt": self._context.attempt}
         kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
         return msg, kwargs

@@ -1,7 +1,7 @@
-"""What a job says with `logging` or `print` goes to the job's own log, too.
+"""Copies what a job writes with `logging` or `print` to the job's log.
 
-Records are seen where they are made, not by a handler: whoever configures `logging` later would
-remove that, and one handler at the root changes what `logging` does without any.
+A record factory captures the records. A handler would not do: a later configuration of `logging`
+would remove it, and a root handler changes how unconfigured `logging` behaves.
 """
 
 from __future__ import annotations
@@ -14,22 +14,23 @@ from typing import Any, TextIO
 from ...clients.texts.hidden_records import hide, hide_in_text, text_of_record, trace_of_record
 from ..context import CURRENT, Context
 
-# Loggers that write to the job's log by themselves, or speak of the worker; and that of the event
-# loop, which tells of forgotten objects of any job at any moment.
+# Loggers that are not copied: those that write to the job's log themselves or describe the worker,
+# and asyncio's, which reports unrelated jobs' objects during garbage collection.
 NOT_KEPT = ("quorate.", "asyncio", "sentry_sdk.")
-SAID = ("event", "level", "timestamp", "job_id", "task", "attempt", "queue")  # by the job's log
+# The job's log already shows these fields.
+SHOWN_FIELDS = ("event", "level", "timestamp", "job_id", "task", "attempt", "queue")
 OPEN_LINES_MAX = 1000
 
 
 def keep_records() -> None:
-    """From now on, for this process."""
+    """Starts copying the log records of jobs in this process to their job logs."""
     make = logging.getLogRecordFactory()
     if getattr(make, "keeps_records", False):
         return
 
     def make_and_keep(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make(*args, **kwargs)
-        if record.name is None:  # by `logging.makeLogRecord`, which copies one into it later
+        if record.name is None:  # `logging.makeLogRecord` fills in the record later.
             return record
         hide(record)
         get_context = CURRENT.get(None)
@@ -42,9 +43,11 @@ def keep_records() -> None:
 
 
 def text_of_event(event: Mapping[str, Any]) -> str:
-    """Of structlog: what happened, and the rest as name=value."""
-    told = {name: value for name, value in event.items() if name[:1] != "_" and name not in SAID}
-    return " ".join([str(event.get("event", "")), *(f"{n}={v!r}" for n, v in told.items())])
+    """Formats a structlog event as its message followed by name=value pairs."""
+    fields = {
+        name: value for name, value in event.items() if name[:1] != "_" and name not in SHOWN_FIELDS
+    }
+    return " ".join([str(event.get("event", "")), *(f"{n}={v!r}" for n, v in fields.items())])
 
 
 def _text(record: logging.LogRecord) -> str:
@@ -55,11 +58,11 @@ def _text(record: logging.LogRecord) -> str:
 
 
 class PrintedLines:
-    """Stands for `sys.stdout`: lines that a job prints are also kept in its log."""
+    """A wrapper of `sys.stdout` that also writes the lines that a job prints to its log."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._open: dict[tuple[str, int], str] = {}  # lines without an end yet, by attempt
+        self._open: dict[tuple[str, int], str] = {}  # unfinished lines, by attempt
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -84,12 +87,12 @@ class PrintedLines:
 
 
 def close_line(context: Context) -> None:
-    """The job has ended, perhaps in the middle of a line."""
+    """Logs the unfinished printed line, if any, of a job that has ended."""
     if isinstance(sys.stdout, PrintedLines):
         sys.stdout.close_line(context)
 
 
 def keep_prints() -> None:
-    """From now on, for this process."""
+    """Starts copying what jobs print in this process to their job logs."""
     if not isinstance(sys.stdout, PrintedLines):
         sys.stdout = PrintedLines(sys.stdout)

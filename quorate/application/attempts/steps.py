@@ -1,7 +1,7 @@
-"""What a job has done already, so that its next attempt goes on there.
+"""Checkpoints, from which the next attempt of a job resumes (`ctx.checkpoint`, `ctx.step`).
 
-Everything is one value in JSON, {"state": ..., "steps": {name: ...}}, which the cluster keeps for
-the job. Whoever makes a `WorkDone` sends what it says.
+The cluster stores one JSON value for each job: {"state": ..., "steps": {name: ...}}. `WorkDone`
+passes each new value to a callback, which sends it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ T = TypeVar("T")
 
 
 class CheckpointTooLarge(QuorateError, ValueError):
-    """A checkpoint says where to go on, it does not carry the work."""
+    """The checkpoint exceeds the size limit. Save a position in the data, not the data itself."""
 
     code = "checkpoint_too_large"
 
 
 class StepSaved(msgspec.Struct, omit_defaults=True):
-    """One step as it is stored."""
+    """The stored state of one `ctx.step` block."""
 
     cursor: Any = None
     done: bool = False
@@ -35,33 +35,33 @@ class StepSaved(msgspec.Struct, omit_defaults=True):
 
 
 class Saved(msgspec.Struct):
-    """All of it."""
+    """The stored checkpoint of a job."""
 
     state: Any = None
     steps: dict[str, StepSaved] = {}
 
 
 class WorkDone:
-    """Of one attempt, beginning with what the one before has left."""
+    """The checkpoint of one attempt. It starts with the value that the previous attempt saved."""
 
     def __init__(self, left: bytes, save: Callable[[bytes], None]) -> None:
         self._save = save
         try:
             self._saved = msgspec.json.decode(left, type=Saved) if left else Saved()
-        except msgspec.MsgspecError:  # by a worker in another language
+        except msgspec.MsgspecError:  # A worker in another language wrote it.
             self._saved = Saved(msgspec.json.decode(left))
 
     @property
     def state(self) -> Any:
-        """What was given to `keep` last."""
+        """The value that was last passed to `keep`."""
         return self._saved.state
 
     def keep(self, state: Any) -> None:
-        """Raises CheckpointTooLarge, and keeps the one before."""
+        """Saves the state. If it raises CheckpointTooLarge, the previous state is kept."""
         self._write(Saved(state, self._saved.steps))
 
     def step(self, name: str) -> Step:
-        """Where it stands."""
+        """Returns the step with this name, with its saved progress."""
         return Step(name, self._saved.steps.get(name, StepSaved()), self._keep_step)
 
     def _keep_step(self, name: str, saved: StepSaved) -> None:
@@ -71,18 +71,22 @@ class WorkDone:
         text = payloads.encode(saved)
         if len(text) > CHECKPOINT_BYTES_MAX:
             raise CheckpointTooLarge(
-                f"the checkpoint has {len(text)} bytes of JSON; {CHECKPOINT_BYTES_MAX} are kept: "
-                "save where the work is, such as a file's name and a position"
+                f"the checkpoint has {len(text)} bytes of JSON, and the limit is "
+                f"{CHECKPOINT_BYTES_MAX}: save a position instead of the data, such as a "
+                "file name and an offset"
             )
         self._save(text)
         self._saved = saved
 
 
 class Step:
-    """A part of a job that is done once: `with ctx.step("upload") as step: ...`.
+    """A part of a job whose progress is checkpointed: `with ctx.step("upload") as step: ...`.
 
-    `is_done`: an earlier attempt came to its end. `cursor`: how far it came; setting it saves it.
-    `result`: what the step gives to later ones, kept when it ends."""
+    Attributes:
+        is_done: Whether the block has completed, in this attempt or an earlier one.
+        cursor: The progress within the step. Assigning to it saves it.
+        result: A value for later steps. It is saved when the block completes.
+    """
 
     def __init__(self, name: str, saved: StepSaved, keep: Callable[[str, StepSaved], None]) -> None:
         self.name = name
@@ -103,7 +107,7 @@ class Step:
         self._put(StepSaved(value))
 
     def rest(self, items: Iterable[T]) -> Iterator[T]:
-        """The items that are not done yet, counted by the cursor; none if the step is done."""
+        """Yields the items after the cursor and advances it. Yields nothing if the step is done."""
         if self.is_done:
             return
         done = self.cursor or 0

@@ -1,4 +1,4 @@
-"""Functions call other tasks: each call is a job of its own, and a step that is waited for."""
+"""`ctx.call`: runs another task as a child job, and waits durably for its result."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def inheriting(**wanted: bool) -> Iterator[None]:
 
 
 class Outcome(msgspec.Struct):
-    """How the called job has ended."""
+    """The outcome of the called job, as the cluster reports it."""
 
     id: str
     status: str = "completed"
@@ -54,7 +54,7 @@ class Outcome(msgspec.Struct):
 
 
 class Called(NamedTuple):
-    """What is called, with what, and how its result is read."""
+    """A prepared call: the job request, its undo, and how to decode its result."""
 
     request: JobRequest
     undo: JobRequest | None
@@ -64,33 +64,35 @@ class Called(NamedTuple):
 
 
 def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Called:
-    """Raises as `submit` does, and then nothing was called."""
+    """Validates the arguments and prepares the call. Raises the same errors as `submit`."""
     if isinstance(task, str):
         if len(args) > 1:
             raise TypeError(
-                f"{task!r} is called by its name, with one payload: write a dict of its arguments"
+                f"a call of {task!r} by its name takes one payload: pass a dict of its arguments"
             )
         request = job_request(task, args[0] if args else UNSET, kwargs)
         return Called(request, None, Any, LargeOutputs(), None)
     if not hasattr(task, "undo_request"):
         raise NonRetryable(
-            f"ctx.call takes a task or its name, not {task!r}: decorate it with @app.task(), or "
-            "have it called here by ctx.run"
+            f"ctx.call takes a task or its name, not {task!r}: decorate it with "
+            "@app.task(), or run it as a step with ctx.run"
         )
     if task.outbox is not None:
-        raise TypeError(f"{task.name} is called by a job, which has no transaction: no outbox here")
+        raise TypeError(
+            f"ctx.call cannot submit {task.name} with an outbox, because a job has no transaction"
+        )
     outputs, returns = task.app.client.large_outputs, task.signature().returns
     return Called(task.job(*args, **kwargs), task.undo_request(), returns, outputs, task)
 
 
 async def call(function: Function, name: Name, asked: Called) -> Any:
-    """What the job returns. It is submitted once, whatever becomes of attempts."""
+    """Submits the job once across all attempts, and returns its result."""
     if function.store.is_alone:
         run = function.store.run_call or _run_here
         return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
     found = await function.wait(name, Said("call"), partial(_text_of, asked))
-    assert found is not None, "it has no time limit"
+    assert found is not None, "a call has no timeout"
     outcome = msgspec.json.decode(found.result, type=Outcome)
     if outcome.status != "completed":
         function.fail_for_good(_error_of(outcome))
@@ -127,10 +129,11 @@ def _error_of(outcome: Outcome) -> QuorateError:
 
 
 async def _run_here(asked: Called) -> Any:
-    """Where there is no cluster, as in a test."""
+    """Runs the task in this process, for tests without a cluster."""
     if asked.task is None:
         raise TypeError(
-            f"no cluster is here that knows {asked.request.name!r}: call the task itself"
+            f"without a cluster, ctx.call cannot find {asked.request.name!r} by its name: "
+            "pass the task itself"
         )
     raw = b"" if asked.request.payload is UNSET else bytes(asked.request.payload)
     call = partial(asked.task, **asked.task.signature().bind(raw))

@@ -1,4 +1,4 @@
-"""What a task can do with its context so that it is done once, or waited for without a worker."""
+"""The durable calls of `Context`: steps, sleeps, events, child jobs and messages."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ R = TypeVar("R")
 
 @blocks_in_threads
 class Calls:
-    """Of `Context`. The one rule: what stands between steps runs again in each attempt."""
+    """The durable methods of `Context`. Code between these calls runs again in every attempt."""
 
     __slots__ = ()
 
@@ -57,17 +57,35 @@ class Calls:
         self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     async def run(self, name: Name, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Calls the function once, whatever becomes of attempts: what it returns is on a majority
-        of disks before the next line runs, and later attempts get it from there. A plain function
-        runs in a thread."""
+        """Runs a function as a step and saves its result.
+
+        The result is on a majority of the nodes' disks before this call returns. Later attempts get
+        the saved result and do not call the function. A plain function runs in a thread.
+
+        Args:
+            name: A string, number or tuple of them that is unique within the job.
+            function: The function to call with `*args` and `**kwargs`.
+
+        Returns:
+            The function's result, decoded from its saved JSON.
+
+        Raises:
+            StepNameError: The name is invalid or already in use.
+            StepRefused: The result cannot be saved.
+            Exception: A saved copy of the step's own exception, once its retries are used up.
+        """
         call, returns = _step(function, args, kwargs)
         return await self.function().run(name, call, returns)
 
     def with_options(
         self, *, max_retries: int | None = None, timeout: Duration | None = None
     ) -> StepCaller:
-        """`await ctx.with_options(max_retries=0).run(...)`: for this step. Without them a step is
-        retried as often as the job says, and may take as long as that."""
+        """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
+
+        Args:
+            max_retries: How often the step is retried. Defaults to the job's `max_retries`.
+            timeout: The time limit of each try. By default only the job's timeout applies.
+        """
         from .tries import Options
 
         seconds = None if timeout is None else to_seconds(timeout)
@@ -98,21 +116,22 @@ class Calls:
         return await self.function().sleep(name, until)
 
     async def now(self, name: Name | None = None) -> datetime:
-        """The current time in UTC. It is saved like a step, so a resumed function gets the same
-        value. Calls without a name are numbered in their order."""
+        """Returns the current time in UTC. It is saved like a step, so a resumed function gets the
+        same value. Calls without a name are numbered in their order."""
         function = self.function()
         now: datetime = await function.value("now", name, function.store.now, datetime)
         return now
 
     async def uuid(self, name: Name | None = None) -> UUID:
-        """A random UUID that is saved like the value of `now`."""
+        """Returns a random UUID. It is saved, so a resumed function gets the same value."""
         from uuid import UUID, uuid4
 
         made: UUID = await self.function().value("uuid", name, uuid4, UUID)
         return made
 
     async def random(self, name: Name | None = None) -> float:
-        """A random number from 0 up to but excluding 1 that is saved like the value of `now`."""
+        """Returns a random number in [0, 1). It is saved, so a resumed function gets the same
+        value."""
         from random import random
 
         drawn: float = await self.function().value("random", name, random, float)
@@ -124,8 +143,18 @@ class Calls:
         return await self.function().patched(name)
 
     async def event(self, name: Name, *events: str, timeout: Duration) -> Event | None:
-        """The first of these events that is sent, from the creation of the job on; each once and in
-        order. None when none comes in time. Without `events` the name is that of the event."""
+        """Waits for an event that is sent after the job's creation.
+
+        The job receives each event once, in order.
+
+        Args:
+            name: The name of the wait. Without `events`, it is also the name of the event.
+            *events: The names of the events. The first to arrive ends the wait.
+            timeout: How long to wait.
+
+        Returns:
+            The event, or None after the timeout.
+        """
         if not events and not isinstance(name, str):
             raise TypeError('name the events: ctx.event(("paid", 7), "paid:7", timeout="1d")')
         return await self.function().event(name, events or (str(name),), timeout)
@@ -135,14 +164,25 @@ class Calls:
     @overload
     async def call(self, name: Name, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
     async def call(self, name: Name, task: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """What another task returns, as a job of its own that is submitted once; written like
-        `submit`. It waits without a slot. JobFailed if that job fails for good."""
+        """Runs another task as a child job and returns its result.
+
+        The job is submitted once across all attempts. The caller takes no slot while it waits.
+
+        Args:
+            name: The name of the step.
+            task: A task or its name. The remaining arguments are as for `submit`.
+
+        Raises:
+            JobFailed: The child job failed and has no retries left.
+            JobCancelled: The child job was cancelled.
+        """
         from . import called
 
         return await called.call(self.function(), name, called.called(task, args, kwargs))
 
     def renamed(self, old: Name, new: Name) -> None:
-        """Before a step that had the old name: jobs that have done it find it by the new one."""
+        """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
+        it before the step."""
         if asyncio._get_running_loop() is None:  # The function lives on the worker's event loop.
             self._renamed(old, new)
         else:
@@ -156,8 +196,9 @@ class Calls:
 
     @property
     def step_key(self) -> str:
-        """Of the step that runs here, for outside systems that do nothing twice for one key: the
-        same in each attempt, another one if people have the step repeated."""
+        """An idempotency key of the running step, for external systems. It is the same in every
+        attempt, and changes if an operator has the step repeated. Raises LookupError outside a
+        step."""
         return self.function().step_key()
 
     @overload
@@ -195,9 +236,20 @@ class Calls:
         text: str = "",
         name: Name | None = None,
     ) -> Answer[Any] | None:
-        """Asks people, and returns what they answer: `value` of the type `returns`, `by` whom and
-        `at` what time; None when nobody has answered in time. `to` names a channel by which they
-        are told, and reminded, with a link to answer by; `text` is what they should know."""
+        """Asks a person a question and waits for the answer.
+
+        Args:
+            question: The text of the question.
+            returns: The type of the answer.
+            timeout: How long to wait.
+            to: A notification channel, which receives the question with a link for answering.
+            remind: The interval of reminders.
+            text: Background information for the person who answers.
+            name: The name of the wait. Defaults to the question.
+
+        Returns:
+            The answer, with `value`, `by` and `at`, or None after the timeout.
+        """
         from .questions import ask
 
         return await ask(self.function(), question, returns, to, timeout, remind, text, name)
@@ -228,9 +280,18 @@ class Calls:
         timeout: Duration,
         topic: str | Sequence[str] = "default",
     ) -> Message[Any] | None:
-        """The oldest unread message of this topic, or of these topics, in the job's mailbox.
-        Returns None if none comes in time, and `timeout=0` does not wait. The payload is read as
-        `kind`. A message that does not fit is rejected, and the next one is received instead."""
+        """Receives the oldest unread message from the job's mailbox.
+
+        Args:
+            name: The name of the wait.
+            kind: The type of the payload. A message that does not fit is rejected, and the next one
+                is received instead.
+            timeout: How long to wait. 0 does not wait.
+            topic: The topic or topics to receive from.
+
+        Returns:
+            The message, or None after the timeout.
+        """
         from . import mailbox
 
         return await mailbox.receive(self.function(), name, kind, topic, timeout)
@@ -271,7 +332,7 @@ class Calls:
         return inheriting(metadata=metadata, keys=keys)
 
     def part(self, *names_: Name) -> AbstractContextManager[None]:
-        """`with ctx.part("invoice", 7):` puts this before the names of all steps within."""
+        """Prefixes the names of all steps in a block: `with ctx.part("invoice", 7):`."""
         return names.part(*names_)
 
 
@@ -299,7 +360,7 @@ class StepCaller:
         self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     async def run(self, name: Name, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """As `Context.run`."""
+        """Runs a step like `Context.run`, with the options given to `with_options`."""
         step = _step(function, args, kwargs)
         return await self._calls.function().run(name, *step, self._options)
 
@@ -307,7 +368,7 @@ class StepCaller:
 def _step(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Callable[[], Awaitable[Any]], Any]:
-    """The call, and the type of what it returns."""
+    """Returns a callable that runs the step, and the step's return type."""
     if type(function) is not FunctionType:
         _refuse_value(function)
     is_async, returns = _kind_of(function)
@@ -319,7 +380,7 @@ def _step(
 def _refuse_value(function: object) -> None:
     if not callable(function):
         if inspect.iscoroutine(function):
-            function.close()  # nobody can await it any more
+            function.close()  # Avoids Python's warning that it was never awaited.
         raise NonRetryable(
             f"ctx.run calls the function itself, and got a value ({type(function).__name__}): "
             'write ctx.run("name", function, argument) instead of function(argument)'
@@ -332,8 +393,8 @@ async def _call_plain(function: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 
 def _kind_of(function: Callable[..., Any]) -> tuple[bool, Any]:
-    """Whether it gives a coroutine, and what it says that it returns; Any if it does not, or nobody
-    could read it from JSON."""
+    """Returns whether the function is async, and its return annotation. The annotation is Any if it
+    is missing or cannot be decoded from JSON."""
     is_plain = type(function) is FunctionType
     if is_plain and (known := _KINDS.get(function)) is not None:
         return known
@@ -344,23 +405,23 @@ def _kind_of(function: Callable[..., Any]) -> tuple[bool, Any]:
         return _kind_of(function.__func__)
     is_async = inspect.iscoroutinefunction(function)
     is_async = is_async or inspect.iscoroutinefunction(_method_of(function))
-    told = getattr(function, "func", getattr(function, "function", function))  # partial, Task
-    told = getattr(told, "__func__", told)  # a method
-    if not isinstance(told, FunctionType):
-        told = _method_of(told)
-    is_other = type(told) is FunctionType and told is not function
-    found = is_async, _kind_of(told)[1] if is_other else _annotated(told)
+    target = getattr(function, "func", getattr(function, "function", function))  # partial, Task
+    target = getattr(target, "__func__", target)  # a method
+    if not isinstance(target, FunctionType):
+        target = _method_of(target)
+    is_other = type(target) is FunctionType and target is not function
+    found = is_async, _kind_of(target)[1] if is_other else _annotated(target)
     if is_plain:
         _KINDS[function] = found
     return found
 
 
-# Not longer than the function itself, which may hold what a job works on.
+# The keys are weak, because a closure may hold a job's data.
 _KINDS: WeakKeyDictionary[Any, tuple[bool, Any]] = WeakKeyDictionary()
 
 
 def _method_of(function: object) -> Any:
-    """That which calls this object."""
+    """Returns the `__call__` method of the object's class."""
     return inspect.getattr_static(type(function), "__call__", function)
 
 

@@ -44,8 +44,8 @@ _irrelevant: dict[int, CodeType] = {}
 
 
 def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
-    """Whether a frame from this one down to `last` has clean-up, and whether one is running its
-    clean-up now."""
+    """Returns whether any frame from `frame` down to `last` has clean-up code, and whether any is
+    running that code now."""
     exists = is_running = False
     while frame is not None:
         if id(frame.f_code) not in _irrelevant:
@@ -87,7 +87,7 @@ def of_code(code: CodeType) -> CleanUp:
 
 
 def _blocks(parent: ast.AST) -> Iterator[list[ast.stmt]]:
-    """The blocks of this function that a cancellation runs, without those of nested functions."""
+    """Yields the blocks of this function that run on a cancellation, without nested functions."""
     for node in ast.iter_child_nodes(parent):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             continue
@@ -101,7 +101,8 @@ def _blocks(parent: ast.AST) -> Iterator[list[ast.stmt]]:
 
 
 def _may_call(block: list[ast.stmt], *, is_async: bool) -> bool:
-    """Async code has to await a call. Plain code has to name the call or pass its context on."""
+    """Whether the block may make a durable call. Async code has to await something. Plain code has
+    to name the call or pass its context on."""
     nodes = [node for statement in block for node in ast.walk(statement)]
     if is_async:
         return any(isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor) for node in nodes)

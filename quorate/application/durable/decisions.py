@@ -29,10 +29,13 @@ KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER)
 
 
 class Decision(msgspec.Struct, omit_defaults=True):
-    """`of` is the name of the call. `timers` are the positions of the expired timers among those of
+    """A saved cancellation, timeout or takeover of one durable call.
+
+    `of` is the name of the call. `timers` are the positions of the expired timers among those of
     the call's task, from the innermost, and `outer_timers` among those of the tasks that await that
-    task. `is_late`: the call had just ended. `source` is the name of the wait whose event was taken
-    over. `after` is the number of the last result that the code had received."""
+    task. `is_late` means that the call had just ended. `source` is the name of the wait whose event
+    was taken over. `after` is the number of the last result that the code had received.
+    """
 
     kind: str
     of: Any
@@ -45,7 +48,8 @@ class Decision(msgspec.Struct, omit_defaults=True):
 
     @property
     def place(self) -> float:
-        """In the order of replay: behind result `after` and the sleeps that ended just after it."""
+        """The position in the replay: after result `after` and the sleeps that ended just after
+        it."""
         return self.after + 0.6 + self.number / 1e6
 
     def said(self) -> Said:
@@ -58,13 +62,13 @@ class Decision(msgspec.Struct, omit_defaults=True):
 
 
 def decision_of(item: StepView) -> Decision | None:
-    """None if this is not the record of a decision."""
+    """Returns the decision that a journal record holds, or None for any other record."""
     name = item.name
     if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in KINDS:
         return None
     try:
         decision = msgspec.json.decode(item.result, type=Decision)
-    except msgspec.DecodeError:  # A step of the user's has such a name.
+    except msgspec.DecodeError:  # A user's step happens to have such a name.
         return None
     decision.after, decision.number = item.began, item.number
     return decision

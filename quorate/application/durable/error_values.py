@@ -56,7 +56,7 @@ def place_of(kind: type) -> str:
 
 
 def class_at(place: str) -> type | None:
-    """The class that `place_of` has named, if its module is loaded."""
+    """Returns the class that `place_of` has named, if its module is loaded."""
     module, _, name = place.partition(":")
     found: Any = sys.modules.get(current_name(module))
     for part in name.split("."):
@@ -75,7 +75,8 @@ class Saver:
         self.tagged = 0  # How many values needed a tag so far.
 
     def field(self, value: Any) -> Any:
-        """Raises Unsavable, and then the value has used no room."""
+        """Saves one field. If that raises Unsavable, the field does not count towards the size
+        limit."""
         room = self.room
         try:
             return self.save(value)
@@ -192,7 +193,8 @@ class Restorer:
         self._restore_error = restore_error
 
     def restore(self, saved: Any, at: Place) -> Any:
-        """Raises an exception if a class that it needs is missing or has changed."""
+        """Restores one value. Raises an exception if a class that it needs is missing or has
+        changed."""
         if isinstance(saved, list):
             return [self.restore(each, at) for each in saved]
         if not isinstance(saved, dict):

@@ -1,4 +1,4 @@
-"""One attempt of a durable function: finds what earlier ones have done, and does the rest once."""
+"""The engine of one attempt of a durable function: it replays saved steps and runs new ones."""
 
 from __future__ import annotations
 
@@ -40,13 +40,14 @@ from .waits import Waits
 if TYPE_CHECKING:
     from ..context import Context
 
-# There is no room now for what was saved, or called.
+# Error codes which mean that the cluster has no capacity for the step or call right now.
 FULL = ("steps_full", "queue_full", "memory_full", "too_busy", "quota_exceeded", "overloaded")
 FULL_PAUSE_SECONDS = 5.0
-ENDS = ("completed", "failed", "slept", "missed")  # after which the code goes on
-REFUSED_SECONDS = 0.1  # until a function that is over here hears so: it may ask in a loop
-SECONDS_MIN = 0.001  # of a wait that has an end
-NUMBERS = 1_000_000  # waits of one attempt
+ENDS = ("completed", "failed", "slept", "missed")  # moves that deliver a result to the code
+# The delay before a call of a stopped function is refused, because the code may retry in a loop.
+REFUSED_SECONDS = 0.1
+SECONDS_MIN = 0.001  # the shortest timeout of a wait
+NUMBERS = 1_000_000  # the range of wait numbers that each attempt has
 CLOCK_SECONDS = 0.005  # by which the clocks of node and worker may disagree about a sleep
 EARLY_SECONDS = 1e-5  # by which rounding may make a timer fire early
 STUCK_SECONDS = 0.1  # until the first check whether anything will cut a replayed call off again
@@ -57,30 +58,31 @@ Call = Callable[[], Awaitable[Any]]
 
 
 class Event(NamedTuple):
-    """What ended a wait for events."""
+    """A named event that `ctx.event` has received."""
 
     name: str
     payload: Any
 
 
 class Function:
-    """Lives on the worker's event loop."""
+    """Runs and replays the steps and waits of one attempt. It lives on the worker's event loop."""
 
     def __init__(self, context: Context, store: Store) -> None:
         self._context = context
         self.store = store
         self.used: set[bytes] = set()
         self._past = Past(store)
-        self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps none alive
+        self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
         self.timers = timers.Timers()
         self._recall = Recall(self._past.saved, self.timers.resume)
-        self._live = Recall({})  # what ends now, beside others
+        self._live = Recall({})  # Orders the new results of concurrent calls.
         self._knows_past = False
-        self._saving: dict[bytes, asyncio.Future[None]] = {}  # ends, until the store has answered
+        # Results that the store has not acknowledged yet.
+        self._saving: dict[bytes, asyncio.Future[None]] = {}
         self._room_asked_at = -math.inf
         self._last_wait = context.attempt * NUMBERS
-        self.calls = 0  # that have begun
-        self._open: dict[_Call, None] = {}  # of them
+        self.calls = 0  # How many calls have begun.
+        self._open: dict[_Call, None] = {}  # The calls that have not ended.
         self._received = 0  # The number of the last result that the code has received.
         self._undecided: list[Decision] = []  # Made, but not saved yet.
         self._deciding: asyncio.Task[None] | None = None  # Saves them.
@@ -91,7 +93,7 @@ class Function:
         self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
         self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
         self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
-        # What goes on for cancelled calls: a thread that still runs, or a request on its way.
+        # Work that continues for cancelled calls: a running thread, or a request in flight.
         self._lingering: dict[bytes, asyncio.Task[None]] = {}
         self._threads: set[StepThreads] = set()  # of those calls
         self._unanswered: set[bytes] = set()  # Names of cancelled calls whose last move was sent.
@@ -103,24 +105,25 @@ class Function:
         self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
-        self._event_waits: dict[bytes, _Call] = {}  # The same for named events.
+        self._event_waits: dict[bytes, _Call] = {}  # Waits for named events that have not returned.
         self._unclaimed: frozenset[int] = frozenset()  # Message ids, as reported to the cluster.
         # For each receive that has rejected a message: the wait at which it goes on if it is
         # cancelled and called again.
         self.next_receives: dict[bytes, Name] = {}
-        self._counts: dict[bytes, int] = {}  # of `now`, `uuid` and `random` without a name
+        # Counters for `now`, `uuid` and `random` without a name.
+        self._counts: dict[bytes, int] = {}
         self._patches: dict[bytes, bool] = {}
-        self._failed: list[BaseException] = []  # raised for good by steps
-        self._is_new = False  # it has begun what no earlier attempt had saved
-        self._held: list[str] = []  # of its log
-        self.expects_past = False  # there is some, which was not read yet
+        self._failed: list[BaseException] = []  # The final errors of steps.
+        self._is_new = False  # The replay is over, and new work has begun.
+        self._held: list[str] = []  # Log lines that may be repeats; see `silences`.
+        self.expects_past = False  # The job has saved steps that were not read yet.
         self.waits = Waits(context, self, store)
         store.listen(self._listen)
 
     # -- what is there ---------------------------------------------------------------------------
 
     @cached_property
-    def _looking(self) -> asyncio.Lock:
+    def _poll_lock(self) -> asyncio.Lock:
         return asyncio.Lock()
 
     @cached_property
@@ -128,9 +131,10 @@ class Function:
         return asyncio.Lock()
 
     async def look(self) -> None:
-        """Something may have ended that was waited for."""
-        async with self._looking:
-            before: list[asyncio.Future[None]] = []  # that come first, as in later attempts
+        """Reads new journal records, and wakes the waits that they end."""
+        async with self._poll_lock:
+            # Earlier results, which a replay would deliver first too.
+            before: list[asyncio.Future[None]] = []
             for key, is_told in await self._past.look():
                 if key in self._saving:
                     before.append(self._saving[key])
@@ -148,7 +152,8 @@ class Function:
         self._spawn(self.look())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """In a task that is not the function's own. Whoever needs its error asks for it."""
+        """Runs work in a background task outside the function's context. Its error is not
+        logged."""
         task = asyncio.get_running_loop().create_task(work, context=Variables())
         self._tasks.add(task)
         task.add_done_callback(self._forget)
@@ -166,17 +171,17 @@ class Function:
 
     @property
     def known(self) -> int:
-        """How many things have ended, as far as this attempt knows."""
+        """How many journal records have ended, as far as this attempt knows."""
         return self._past.seen + self._past.own
 
     @property
     def told(self) -> int:
-        """How many of them were ended by others."""
+        """How many waits were ended from outside, by an event or a child job for example."""
         return self._past.told
 
     def silences(self, line: str = "") -> bool:
-        """Whether an earlier attempt has said this, too, as all that was done here so far was done
-        before. What follows the last saved step may be new, so it is kept until that is known."""
+        """Whether log output is suppressed because the function is replaying. A line after the last
+        saved step may be new, so it is held back until that is known."""
         if self._is_new or not (self._past.seen > self._past.inherited or self.expects_past):
             return False
         if line and self._past.saved.keys() <= self._abandoned.keys():
@@ -184,7 +189,7 @@ class Function:
         return True
 
     def held(self) -> list[str]:
-        """Lines that are new after all, as the attempt has ended."""
+        """Takes the held-back log lines, which have turned out to be new."""
         held, self._held = self._held, []
         return held
 
@@ -196,8 +201,8 @@ class Function:
         key = names.key_of(name)
         if key in self.used and not self._is_refused:
             raise StepNameError(
-                f"two steps are named {names.shown(key)!r}: a result is found by its name, so name "
-                'in it what the step is about, as in ("mail", address)'
+                f"two steps are named {names.shown(key)!r}: results are saved by name, so "
+                'make each name unique by including its item, as in ("mail", address)'
             )
         call = _Call(self, key, kind, kind != "step")
         self.used.add(key)
@@ -246,21 +251,22 @@ class Function:
         return True
 
     async def _enter(self, call: _Call) -> None:
-        """Repeats what earlier attempts have decided about this call."""
+        """Prepares a call, and replays the decisions that earlier attempts saved for it."""
         if isinstance(sys.exception(), GeneratorExit):
             raise GeneratorExit  # The worker is gone, and Python is closing the coroutine.
         if self._is_refused:
             await self._refuse()
-        self._look_around(call)
+        self._inspect_caller(call)
         if not self._knows_past:
             await self.read_past()
         while decisions := self._past.decisions.get(call.key):
             await self._repeat(call, decisions)
         if call.key in self._lingering:
-            await asyncio.wait((self._lingering[call.key],))  # A step never runs beside itself.
+            # A step never runs concurrently with itself.
+            await asyncio.wait((self._lingering[call.key],))
 
     async def read_past(self) -> None:
-        """Fetches what earlier attempts have saved."""
+        """Reads the step journal that earlier attempts have saved."""
         await self._past.ready()
         self.waits.holds = self._past.holds
         if not (self._past.seen or self._past.opened):
@@ -302,10 +308,10 @@ class Function:
     async def _refuse(self) -> NoReturn:
         if not self._is_finishing:
             await asyncio.sleep(REFUSED_SECONDS)
-        raise asyncio.CancelledError("another attempt goes on with this job")
+        raise asyncio.CancelledError("another attempt continues this job")
 
     def _take(self, call: _Call) -> StepView | None:
-        """What is saved under this name."""
+        """Takes the saved record of this call, if there is one, and checks its kind."""
         if (found := self._past.saved.pop(call.key, None)) is None:
             return None
         key, kind = call.key, call.kind
@@ -313,13 +319,15 @@ class Function:
         before = found.kind if found.kind in ("step", "sleep") else "wait"
         if before != kind:
             raise StepRefused(
-                f"{names.shown(key)!r} was the name of a {before} when this job came by here, and "
-                f"is that of a {kind} now: give this one a name of its own"
+                f"{names.shown(key)!r} was the name of a {before} in an earlier attempt "
+                f"of this job, and is the name of a {kind} now: give the {kind} a name of "
+                "its own"
             )
         return found
 
     def _ask_turn(self, call: _Call, place: float) -> asyncio.Future[None]:
-        """Done when the replay has reached this place. The timers around the call stand still."""
+        """Returns a future that is done when the replay reaches `place`. Pauses the call's
+        timers."""
         if call.task is not None:
             asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
         return self._recall.turn(place)
@@ -333,7 +341,8 @@ class Function:
         self._received = max(self._received, int(place))
 
     async def _go_on(self, call: _Call) -> None:
-        """What comes now is new. Everything that has led to it is saved first."""
+        """Prepares for new work: finishes the replay, and saves the decisions that have led
+        here."""
         if self._past.saved or self._recall.is_giving:
             await self._recall.over()
         if len(self._open) > 1:
@@ -401,15 +410,15 @@ class Function:
         finally:
             self._deciding = None
 
-    def _look_around(self, call: _Call) -> None:
-        """Looks at the code that makes this call, for clean-up and for `asyncio.wait`."""
+    def _inspect_caller(self, call: _Call) -> None:
+        """Inspects the calling code for clean-up blocks and for `asyncio.wait`."""
         task, thread = asyncio.current_task(), waiting_call()
         assert task is not None
         call.runner = task
         if thread is None:
             call.task = task
             if task is not self._watched_main or timers.may_be_awaited(task):
-                self._look_at_awaiters(call, task)
+                self._inspect_awaiters(call, task)
         if not self.store.is_alone:
             # The frames of this method and of `_enter` have no clean-up and are never the last.
             # A frame that held itself in a variable would also be left to the garbage collector.
@@ -419,7 +428,7 @@ class Function:
             if exists:
                 self._has_clean_up = True
 
-    def _look_at_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
+    def _inspect_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
         """Finds the timers and the clean-up of the tasks that await the task of this call."""
         is_new_task = not timers.is_watched(task)
         if is_new_task and task is self._context.main_task and not timers.may_be_awaited(task):
@@ -504,7 +513,8 @@ class Function:
         timers.hold(call.timers, partial(self._forget_timers, call))
 
     def _cut_off(self, call: _Call) -> bool:
-        """The call is cancelled. Returns whether that is a new decision of the function."""
+        """Handles the cancellation of a call. Returns whether that is a new decision of the
+        function."""
         key = call.key
         self.used.discard(key)
         if call.result is not None and call.kind != "sleep":
@@ -538,8 +548,8 @@ class Function:
         decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
 
     async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
-        """Lets happen to the call what has happened to it in an earlier attempt. The decisions
-        after a cut-off belong to the next call with the same name."""
+        """Replays the decisions that an earlier attempt saved for this call. The decisions after a
+        cut-off belong to the next call with the same name."""
         while recorded and (not call.is_cut_off_again or recorded[0].is_late):
             decision = recorded.popleft()
             call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
@@ -608,7 +618,7 @@ class Function:
         self._lingering[key].add_done_callback(forget)
 
     def _flush(self, said: Said = ASKS) -> Coroutine[Any, Any, None]:
-        """Says this at once. Its answer comes after those of all moves that were said before."""
+        """Sends a move at once. Its response comes after those of all earlier moves."""
         answer = asyncio.ensure_future(self.store.say(said))
 
         async def wait() -> None:
@@ -636,7 +646,7 @@ class Function:
 
     @property
     def is_busy(self) -> bool:
-        """Whether something goes on that none of the function's own tasks shows."""
+        """Whether work for cancelled calls is still running outside the function's own tasks."""
         return bool(self._lingering)
 
     @property
@@ -657,7 +667,7 @@ class Function:
     async def finish(
         self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
     ) -> None:
-        """The function has returned, or has raised `error`."""
+        """Winds up open steps and waits after the function has returned, or has raised `error`."""
         unawaited = self._context.unawaited
         if not self.needs_finish and (unawaited is None or not unawaited.may_begin()):
             self._is_finishing = True
@@ -695,8 +705,8 @@ class Function:
             with suppress(asyncio.CancelledError):
                 await turns(TURNS)
         self._is_finishing = True
-        # No attempt follows a completed one, so it need not wait for ever for what it has given up.
-        patience = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
+        # No attempt follows a completed one, so the wait for abandoned steps can be limited.
+        give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
         interrupt_at, is_stopped = math.inf, False
         while self.is_unfinished and not gives_up():
             now = loop.time()
@@ -705,14 +715,14 @@ class Function:
             for call in self._open:
                 if call.is_idle or (is_stopped and (call.task is not None or now >= interrupt_at)):
                     call.cancel_once()
-            if now >= interrupt_at or (now >= patience and not self._open):
+            if now >= interrupt_at or (now >= give_up_at and not self._open):
                 interrupt_at = now + INSIST_SECONDS
                 for threads in self._threads:
                     threads.interrupt()
-                if now >= patience or (self._is_lost and not self._threads and not self._open):
+                if now >= give_up_at or (self._is_lost and not self._threads and not self._open):
                     return
             ends = [*(call.ended() for call in self._open), *self._lingering.values()]
-            seconds = min(max(min(interrupt_at, patience) - now, STUCK_SECONDS), STOP_SECONDS)
+            seconds = min(max(min(interrupt_at, give_up_at) - now, STUCK_SECONDS), STOP_SECONDS)
             with suppress(asyncio.CancelledError):
                 await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
                 continue
@@ -730,7 +740,8 @@ class Function:
 
     @property
     def _is_cancel_due(self) -> bool:
-        """Whether the job is cancelled, and neither has the code been told nor will a replay."""
+        """Whether the job is cancelled and the code still has to be told, with no replay to do
+        that."""
         if not self._past.cancellation or self._context.cancelled or self._is_finishing:
             return False
         if self._is_cancel_replayed:
@@ -753,7 +764,8 @@ class Function:
             await asyncio.sleep(STUCK_SECONDS)
 
     async def _cancel_at(self, call: _Call) -> None:
-        """A call of a cancelled job is about to start something."""
+        """Raises the job's cancellation before this call starts new work, unless the call is
+        clean-up."""
         if not (self._context.cancelled or self._is_finishing or call.is_clean_up):
             call.is_idle, was_idle = True, call.is_idle
             await self._await_clean_up()
@@ -770,7 +782,7 @@ class Function:
                 await self._await_stopping_calls()
 
     async def _await_clean_up(self) -> None:
-        """A `finally` block that is running already is not cut short by the cancellation."""
+        """Waits for running `finally` blocks, which a cancellation must not cut short."""
         while running := [call.ended() for call in self._open if call.is_clean_up]:
             if self._context.cancelled:
                 return
@@ -778,7 +790,7 @@ class Function:
             await turns(TURNS_MAX)  # Its next call begins.
 
     async def _stop_threads(self) -> None:
-        """The clean-up must not undo a step that is still running."""
+        """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
         while self._threads:
             await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
             for threads in self._threads:
@@ -815,48 +827,53 @@ class Function:
         self._past.rename(old, new)
 
     def step_key(self) -> str:
-        """See `Context.step_key`. Ids of jobs return after a restore, times do not."""
+        """See `Context.step_key`. It includes the creation time, as job ids can recur after a
+        restore."""
         step = STEP.get()
         if step is None:
-            raise LookupError("no step runs here: a key belongs to what ctx.run calls")
+            raise LookupError(
+                "step_key is only available inside a step. Read it in the function that you "
+                "pass to ctx.run()."
+            )
         job = f"{self._context.job_id} {self._past.created_at} {self._past.restarts} "
         told = job.encode() + self._past.first_name(step.key)
         return blake2b(told, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
-        """The attempt is over: see `BeginAgain`."""
+        """Ends the attempt, and asks the cluster to restart the job with this payload
+        (`BeginAgain`)."""
         value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
         return await self.store.say(Said("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
-        """Raises what later attempts would raise, too."""
+        """Raises an error that every later attempt would raise too, and marks it as final."""
         self._failed.append(error)
         raise error
 
     def has_raised(self, error: BaseException) -> bool:
-        """Whether a step has failed with it for good, so that another attempt would do the same."""
+        """Whether this is the final error of a step, so that retrying the job cannot help."""
         if isinstance(error, BaseExceptionGroup):
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
 
     async def say(self, said: Said, *, is_result: bool = True) -> MoveAnswer:
-        """Raises StepRefused for what is never taken; waits while there is no room. Without
-        `is_result`, no code waits for what is saved."""
+        """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
+        the refusal is permanent. `is_result=False` means that no code waits for the saved value."""
         while True:
             if self.waits.has_left or self._context.stop_reason == "lost":
                 await self._refuse()
             is_end = is_result and said.kind in ENDS
-            has_company = is_end and len(self._open) > 1
+            is_concurrent = is_end and len(self._open) > 1
             try:
-                answer = await (self._save(said) if has_company else self.store.say(said))
+                answer = await (self._save(said) if is_concurrent else self.store.say(said))
                 if not answer.code or answer.code == "news":
                     if not (number := answer.number):
                         return answer
                     self._past.room_pause_seconds = answer.room_pause_seconds
                     has_missed = self._past.was_saved(number)
                     if is_end:
-                        if has_missed and (has_company or self._has_clean_up):
-                            with self._live.keeping(number):  # others end meanwhile
+                        if has_missed and (is_concurrent or self._has_clean_up):
+                            with self._live.keeping(number):  # Later results wait.
                                 await self.look()
                         if len(self._open) > 1 or self._live.is_giving:  # `_has_company`
                             await self._live.turn(number)
@@ -868,15 +885,17 @@ class Function:
             if answer.code in FULL:
                 await self._pause_after_refusal(said)
                 continue
-            if answer.code == "again":  # something else that was said with it was refused
+            if answer.code == "again":  # Another move in the same request was refused.
                 continue
             if answer.code in LOST:
-                await self._context.wait_cancelled()  # the worker will hear that it is lost
+                # The worker will learn that it has lost the job.
+                await self._context.wait_cancelled()
                 raise asyncio.CancelledError(answer.detail)
             raise StepRefused(f"{names.shown(said.name)!r}: {answer.detail}")
 
     async def _pause_after_refusal(self, said: Said) -> None:
-        """The function gives up its slot meanwhile: the jobs that hold the room may need it."""
+        """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may
+        need it."""
         if said.kind == "call":
             await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
             return
@@ -896,17 +915,17 @@ class Function:
 
     @property
     def _has_company(self) -> bool:
-        """What ends beside others goes on in the order that is saved, and some turns apart: so a
-        race has the winner that later attempts will find."""
+        """Whether other calls are in progress. Concurrent results are delivered in their saved
+        order, a few loop iterations apart, so that a race has the same winner in later attempts."""
         return len(self._open) > 1 or self._live.is_giving
 
     # -- steps -----------------------------------------------------------------------------------
 
     async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
-        """What `call` returns, once, whatever becomes of attempts."""
+        """Runs `call` as a step, or returns the result that an earlier attempt has saved."""
         if (around := STEP.get()) is not None:
             around.has_nested_steps = True
-            return await call()  # it is a part of the step around it
+            return await call()  # A nested step is part of the enclosing step.
         step = self._begin(name, "step")
         if self._is_straight(step):
             try:  # This is `async with step`, without its two coroutines.
@@ -959,7 +978,7 @@ class Function:
                     answer = await self.say(said)
                     if said.kind == "failed":
                         assert isinstance(said.value, Raw)
-                        again = raised.made_again(said.value)  # as later attempts raise it
+                        again = raised.made_again(said.value)  # the copy that later attempts raise
                         self._failed.append(again)
                         raise again.with_traceback(error.__traceback__) from again.__cause__
                     sending.void(self._context, key)
@@ -969,7 +988,7 @@ class Function:
                     STEP.reset(token)
                 text = text_of(value, key)
                 if self._context.has_sent and (pieces := self._context.sending) is not None:
-                    await pieces.taken()  # attempts that find it saved send nothing
+                    await pieces.taken()  # A replay of the step sends no chunks.
                 if self._unanswered:
                     self._unanswered.discard(key)
                 await self.say(Said("completed", key, Raw(text), began, tries.seconds))
@@ -983,29 +1002,30 @@ class Function:
             return read_as(decode, text, key)
 
     async def _take_up(self, step: _Call, tries: Tries, found: StepView | None) -> None:
-        """Earlier attempts may have tried this step, perhaps under another name."""
-        for earlier in self._past.earlier_names(step.key):  # Its pieces have these names.
+        """Resumes a step that earlier attempts may have tried, perhaps under another name."""
+        for earlier in self._past.earlier_names(step.key):  # Its stream chunks have these names.
             sending.void(self._context, earlier)
-        if found is not None:  # it has failed so far
+        if found is not None:  # All tries so far have failed.
             tries.go_on_after(found.result)
             await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
 
     async def _await_permission(self, step: _Call) -> None:
-        """Returns when the job is certainly here, and the result of a try could be saved."""
+        """Returns when this attempt certainly owns the job, and the cluster can save a result."""
         if self._past.room_pause_seconds:
             step.is_idle = True
             await self._wait_for_room()
             step.is_idle = False
         if self.known >= STEPS_MAX:
             raise StepRefused(
-                f"Step {names.shown(step.key)!r} was not started, because a job has at most "
-                f"{STEPS_MAX} steps and waits. Raise BeginAgain to go on with none."
+                f"Step {names.shown(step.key)!r} was not started, because a job has at "
+                f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
+                "with an empty history."
             )
         if not self.store.is_held():
             await held(self.store, self.say)
 
     async def _pause(self, step: _Call, until: float) -> None:
-        """Between two tries of a step."""
+        """Waits between two tries of a step."""
         step.is_idle = True
         if self._is_finishing:
             await self._refuse()
@@ -1015,7 +1035,7 @@ class Function:
     async def value(
         self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
     ) -> Any:
-        """A value that is made once, such as the time. Values without a name are numbered."""
+        """Computes and saves a value such as the time. Values without a name are numbered."""
 
         async def call() -> Any:
             return make()
@@ -1117,7 +1137,7 @@ class Function:
     # -- waits -----------------------------------------------------------------------------------
 
     async def sleep(self, name: Name, duration: Duration | datetime) -> None:
-        """No slot is taken meanwhile."""
+        """See `Context.sleep`."""
         self._refuse_in_step(name)
         if isinstance(duration, datetime):
             duration = max((duration - self.store.now()).total_seconds(), 0.0)
@@ -1132,7 +1152,7 @@ class Function:
                 return
             if found is None:
                 seconds = to_seconds(duration)
-            had_company = found is not None or len(self._open) > 1
+            was_concurrent = found is not None or len(self._open) > 1
             await self._go_on(call)
             calls, began = self.calls, self.known
             if found is None:
@@ -1143,11 +1163,12 @@ class Function:
                 due = self._past.due_of(found)
                 self._sleeps[call] = due - self._past.read_seconds, self._received
             await self.waits.until(due)
-            if had_company or self.calls != calls:  # so it matters what had ended before
+            # With concurrent calls, the order of results matters.
+            if was_concurrent or self.calls != calls:
                 await self.say(Said("slept", key, Raw(SLEPT), began))
 
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
-        """The first of these events that comes after the job was created; None: none in time."""
+        """See `Context.event`."""
         found = await self.wait(name, Said("wait", seconds=end_of(timeout), events=events))
         if found is None:
             return None
@@ -1156,9 +1177,11 @@ class Function:
     async def wait(
         self, name: Name, wanted: Said, value: Callable[[], Awaitable[Raw]] | None = None
     ) -> StepView | None:
-        """What others end, by its end; None when nothing came in time. `wanted` says what it is,
-        and for how many seconds; 0: for as long as it takes. `value`: of `wanted`, if making it
-        takes longer, for then no later attempt does."""
+        """Opens or replays a wait, and returns the record that ends it, or None after its timeout.
+
+        `wanted` describes the wait, and `seconds=0` in it means no timeout. `value` computes an
+        expensive `wanted.value`, and is not called in a replay.
+        """
         self._refuse_in_step(name)
         async with self._begin(name, "wait") as call:
             if wanted.kind == "receive":
@@ -1218,7 +1241,7 @@ class Function:
         return found
 
     async def _left_for(self, wanted: Said) -> list[bytes]:
-        """The cancelled waits that have got what this wait wants."""
+        """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._past.saved
         if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
             if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
@@ -1250,9 +1273,11 @@ class Function:
             answer = await self.say(Said("missed", key, began=self.known, wait=call.wait))
             if answer.code != "news":
                 return None
-            await self.look()  # it came in the last moment
+            await self.look()  # The result arrived at the last moment.
             if key not in self._past.saved:
-                raise StepRefused(f"nothing is known any more of the wait {names.shown(key)!r}")
+                raise StepRefused(
+                    f"the cluster no longer has a record of the wait {names.shown(key)!r}"
+                )
         call.result = found
         if self._has_company:
             await self._live.turn(found.number)
@@ -1262,7 +1287,8 @@ class Function:
     def _refuse_in_step(self, name: Name) -> None:
         if STEP.get() is not None:
             raise StepNameError(
-                f"{name!r} waits within a step, which would run again after it: wait between steps"
+                f"{name!r} waits within a step, which would run again after the wait: "
+                "move the wait between steps"
             )
 
 
@@ -1271,14 +1297,14 @@ class _NotStuck(Exception):
 
 
 class _Call(msgspec.Struct, eq=False):
-    """Around a call of the context. The name of a cancelled call can be used again."""
+    """One open durable call: a step, sleep or wait. The name of a cancelled call can be reused."""
 
     _function: Function
     key: bytes
     kind: str
     is_idle: bool  # No step runs, so nothing is lost if it is cancelled.
     runner: asyncio.Task[Any] | None = None
-    task: asyncio.Task[Any] | None = None  # The same, unless it only serves a thread.
+    task: asyncio.Task[Any] | None = None  # `runner`, unless that only serves a thread.
     awaiters: frozenset[asyncio.Task[Any]] = frozenset()  # The tasks that have waited for it.
     timers: tuple[Timer, ...] = ()  # The timers under which they wait.
     is_clean_up: bool = False  # It is made in a `finally` block or the like.
@@ -1329,17 +1355,17 @@ def _completed(text: bytes, began: int) -> StepView:
 
 
 def _satisfies(found: StepView, wanted: Said) -> bool:
-    """Whether what has ended one wait would have ended this one, too."""
+    """Whether the record that ended one wait also satisfies the wait `wanted`."""
     kind = "message" if wanted.kind == "receive" else "event"
     return found.kind == kind and found.status == "completed" and found.event in wanted.events
 
 
 def end_of(timeout: Duration) -> float:
-    """Seconds until a wait is over, whatever comes."""
+    """Converts the timeout of a wait to seconds. Raises StepRefused if it is not finite."""
     if timeout is None or timeout == math.inf:
         raise StepRefused(
-            f'a wait has an end, so its timeout is a time such as "30d", not {timeout!r}: '
-            "if nothing has come by then, it gives None"
+            f'a wait needs a finite timeout such as "30d", not {timeout!r}. It returns '
+            "None if nothing has arrived by then"
         )
     seconds = signed_seconds(timeout)
     # A negative timeout is an error only for a new wait. A replay may compute one from the clock.

@@ -31,7 +31,7 @@ NOT_KEPT = "only the last response is saved"
 
 
 def without_credential(name: Any, value: Any) -> Any:
-    """The value of a header, or of an item of a mapping that may hold headers."""
+    """Returns the value of a header or mapping item, redacted if its name suggests a credential."""
     is_text = isinstance(name, str) and isinstance(value, (str, bytes))
     return REDACTED if is_text and CREDENTIAL_HEADER.fullmatch(name) else value
 
@@ -45,7 +45,7 @@ def _headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
 
 
 def _request_headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
-    """Any header may carry a key, so only known ones keep their values."""
+    """Redacts all but known harmless headers, because any header may carry a key."""
     return [
         [str(name), value if str(name).lower() in HARMLESS_REQUEST_HEADERS else REDACTED]
         for name, value in items
@@ -53,7 +53,7 @@ def _request_headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
 
 
 def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
-    """The kind and the saved form of a value, if it belongs to one of these libraries."""
+    """Returns the kind and the saved form of a value, or None if it is not from these libraries."""
     for base in type(value).__mro__:
         library = base.__module__.partition(".")[0]
         kind = f"{'httpx' if library in HTTPX else library}.{base.__name__}"
@@ -66,7 +66,8 @@ def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
 
 
 def _body(response: Any, saver: Saver) -> dict[str, Any]:
-    """A body that is too large does not cost the response its status and headers."""
+    """Saves the body separately, so that a body that is too large loses neither status nor
+    headers."""
     content = vars(response).get("_content")
     if not isinstance(content, bytes):
         return {"no_content": "the step had not read the body"}

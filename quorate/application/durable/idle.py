@@ -1,8 +1,8 @@
-"""Whether an attempt does nothing but wait for what is saved to come back.
+"""Detects whether a durable function is idle, which means that it has only durable waits.
 
-Then it may leave its worker and begin anew later. If anything of it is busy, or a timer of its own
-runs, it has to stay: nobody would go on with that for days. What its tasks wait for is read off
-their coroutines, as asyncio does not tell.
+An idle function can be suspended and resumed later. A function that is busy, or has an asyncio
+timer running, must stay on its worker. asyncio does not expose what a task waits for, so this
+module inspects the task's coroutines.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from ..context import CURRENT, Context, GetContext
 Task = asyncio.Task[Any]
 
 SEEN_SECONDS = 1.0
-BUSY, TIMED, WAITING = range(3)  # TIMED: it waits, but not for ever
-HERE = str(Path(__file__).parent)  # where waits have timers of ours, which go on elsewhere
+BUSY, TIMED, WAITING = range(3)  # TIMED: waiting under an asyncio timer
+HERE = str(Path(__file__).parent)  # Timers in this directory are durable, so they do not count.
 PACKAGE = str(Path(__file__).parents[2])
 LIBRARIES = tuple({sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib")})
 WAIT: CodeType = asyncio.tasks._wait.__code__  # type: ignore[attr-defined]
@@ -45,25 +45,27 @@ CONTAINERS = (list, tuple, set, frozenset, dict, deque)
 
 
 class _Seen(NamedTuple):
-    """All tasks of a loop at a moment, by the id of the context that began them. Where a thousand
-    functions wait, each would look at those of all others."""
+    """A snapshot of a loop's tasks, by the id of the job context that started them. It is shared,
+    so that a thousand waiting functions do not each scan all tasks."""
 
     loop: asyncio.AbstractEventLoop
     at: float
     tasks: dict[int, list[Task]]
 
 
-_seen: list[_Seen] = []  # the latest
+_seen: list[_Seen] = []  # the latest snapshot
 
 
 def tasks_of(context: Context, since: float = math.inf) -> list[Task]:
-    """All tasks that were begun by this attempt, the first one among them, as they were after
-    `since`, on the loop's clock. Not those of libraries that nobody here holds or awaits, like the
-    one that cleans a connection pool up: it may serve others, and has no end."""
+    """Returns the asyncio tasks of this attempt, from a snapshot taken after `since` (loop time).
+
+    Library tasks that the function neither holds nor awaits are left out. Such a task, like the
+    cleaner of a connection pool, may serve other jobs and never ends.
+    """
     loop = asyncio.get_running_loop()
     is_new = bool(_seen) and _seen[0].loop is loop and _seen[0].at >= since
     begun = _seen[0].tasks.get(id(context), []) if is_new else []
-    if not begun or any(task.done() for task in begun):  # which may have begun others
+    if not begun or any(task.done() for task in begun):  # A finished task may have started others.
         _seen[:] = [_Seen(loop, loop.time(), _by_context())]
         loop.call_later(SEEN_SECONDS, _forget, _seen[0], context=Variables())
         begun = _seen[0].tasks.get(id(context), [])
@@ -88,7 +90,7 @@ def _by_context() -> dict[int, list[Task]]:
 
 
 def _made(get_context: GetContext | None) -> Context | None:
-    """Without making the contexts of other jobs."""
+    """Returns the job's Context if it exists already, without creating one."""
     run = getattr(get_context, "__self__", None)
     if run is not None and hasattr(run, "made"):
         return run.made  # type: ignore[no-any-return]
@@ -111,13 +113,13 @@ def _is_of_library(task: Task) -> bool:
 
 
 def _held_by(task: Task) -> Iterator[object]:
-    """What the variables of its coroutines have, also in lists and the like."""
+    """Yields the objects in the variables of the task's coroutines, including container items."""
     for step in steps_of(task):
         for held in _referents(step):
             yield held
             if isinstance(held, CONTAINERS):
                 yield from gc.get_referents(held)
-            elif isinstance(held, MethodType):  # of what a `with` statement has entered
+            elif isinstance(held, MethodType):  # the exit method of an entered context manager
                 yield from getattr(held.__self__, "_tasks", ())
     if (future := _awaited(task)) is not None:
         yield future
@@ -128,7 +130,8 @@ def _held_by(task: Task) -> Iterator[object]:
 
 
 def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
-    """WAITING if each of these tasks waits for one of `waits`, or for another of them."""
+    """Returns WAITING if every task waits only for `waits` or for another task, else TIMED or
+    BUSY."""
     own = {*tasks, *waits}
     state = WAITING
     for task in tasks:
@@ -141,7 +144,7 @@ def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
 def _state(task: Task, own: set[Any]) -> int:
     future, steps = _awaited(task), [*steps_of(task)]
     if future is None or task.cancelling() or None in steps:
-        return BUSY  # it runs, or will in a moment, or nobody knows
+        return BUSY  # It is running, about to run, or opaque.
     ends = _ends(future, steps, own)
     if not all(_is_known(each, own) for each in ends):
         return BUSY
@@ -154,7 +157,7 @@ def _awaited(task: Task) -> Any:
 
 
 def _is_known(future: Any, own: set[Any]) -> bool:
-    """Whether only something of `own` can end it."""
+    """Whether only the futures in `own` can complete this future."""
     if future in own or future.done():
         return True
     children = getattr(future, "_children", None)  # of `asyncio.gather`
@@ -171,7 +174,7 @@ def _shielded(future: Any) -> Iterator[Any]:
 
 
 def _ends(future: Any, steps: list[Any], own: set[Any]) -> Iterable[Any]:
-    """What ends this future, if that is a plain one that others complete."""
+    """Returns the futures on which this future depends, seeing through asyncio's helpers."""
     last = steps[-1]
     code = _code_of(last)
     if code is WAIT:
@@ -187,7 +190,7 @@ def _ends(future: Any, steps: list[Any], own: set[Any]) -> Iterable[Any]:
 
 
 def _completed_next(get: Any, wait: Any, own: set[Any]) -> list[Any]:
-    """Of `asyncio.as_completed`, unless it has a timeout."""
+    """Returns the pending futures of an `asyncio.as_completed`, or [] if it has a timeout."""
     iterator = wait.cr_frame.f_locals.get("self")
     if iterator is not None:  # from Python 3.13 on
         return [] if iterator._timeout_handle is not None else [*iterator._todo]
@@ -207,8 +210,8 @@ def _closure(function: Any) -> dict[str, Any]:
 
 
 def steps_of(task: Task) -> Iterator[Any]:
-    """The coroutines that wait for each other, from the outermost on. None: what it waits for
-    cannot be looked into."""
+    """Yields the task's chain of coroutines, the outermost first. None marks an opaque
+    awaitable."""
     awaited: Any = task.get_coro()
     while True:
         if inspect.iscoroutine(awaited):
@@ -244,9 +247,9 @@ def variables_of(step: Any) -> list[Any]:
 
 
 def _referents(step: Any) -> list[Any]:
-    """Its variables, and the exit of each `with` statement that it is in, as a bound method."""
+    """Returns a coroutine's variables, and the bound exit method of each open `with` statement."""
     held = gc.get_referents(step)
-    apart = (  # from Python 3.14 on: the function, and next to it whose it is
+    apart = (  # From Python 3.14 on, the function and its owner are stored separately.
         MethodType(exit_, owner)
         for exit_, owner in pairwise(held)
         if isinstance(exit_, FunctionType) and exit_.__name__ in EXITS
@@ -255,7 +258,7 @@ def _referents(step: Any) -> list[Any]:
 
 
 def has_timer(held: Any, depth: int = 3) -> bool:
-    """Also in what a `with` statement has entered."""
+    """Whether the object is a running timer, or an entered context manager that holds one."""
     owner: Any = held.__self__ if isinstance(held, MethodType) else held
     if type(owner).__name__ == "TimerHandle":  # of asyncio or uvloop
         return not owner.cancelled()

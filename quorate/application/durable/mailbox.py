@@ -61,7 +61,7 @@ async def receive(
         rejection = (*parts, "reject", message_id)
         is_answered = function.has_saved(("reply", message_id))
         if is_answered or function.has_gone_on_without(rejection, waits_as, found):
-            # An earlier release has accepted the message, so to skip it would change the past.
+            # An earlier release accepted the message, so skipping it would change the replay.
             read_as(decode, text, names.key_of(waits_as))
         waits_as = function.next_receives[key] = (*parts, "after", message_id)
         try:
@@ -104,7 +104,8 @@ async def _answer(function: Function, step: Name, kind: Kind, message_id: str, v
 
 
 async def _step(function: Function, name: Name, said: Said) -> None:
-    """The value is an argument of the step, so that `survives_interruptions` compares it."""
+    """Sends a move as a step. The value is an argument, so that `survives_interruptions` compares
+    it."""
     said = msgspec.structs.replace(said, name=names.key_of(name), is_shown=True)
 
     async def say(value: object) -> None:

@@ -1,4 +1,4 @@
-"""Steps are found by names that the code gives them, never by their place."""
+"""Step names. A saved step is found by its name, never by its position in the code."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _PARTS: ContextVar[tuple[Name, ...]] = ContextVar("quorate_parts", default=())
 
 
 class StepNameError(NonRetryable, ValueError):
-    """A step has no usable name, or that of another one."""
+    """The name of a step is invalid or already in use, or the call is not allowed inside a step."""
 
     code = "step_name"
 
 
 @contextmanager
 def part(*names: Name) -> Iterator[None]:
-    """All steps within have these names before their own."""
+    """Prefixes the names of all steps in the block with `names`."""
     token = _PARTS.set((*_PARTS.get(), *names))
     try:
         yield
@@ -32,18 +32,20 @@ def part(*names: Name) -> Iterator[None]:
 
 
 def key_of(name: Name) -> bytes:
-    """The name as JSON, with those of the parts around it."""
+    """Returns the step's key: its name, after the prefixes from `part`, as JSON."""
     whole = name
     if parts := _PARTS.get():
         whole = (*parts, *(name if isinstance(name, tuple) else (name,)))
     if type(whole) is not int and not _is_name(whole):
         raise StepNameError(
-            f"a step's name is a text, a number or a tuple of them, not {name!r}: name the item "
-            "that it is about, not its place"
+            "a step's name must be a non-empty string, an integer or a tuple of them, "
+            f"not {name!r}. Name the step after the item that it processes"
         )
     key = msgspec.json.encode(whole)
     if len(key) > NAME_BYTES_MAX:
-        raise StepNameError(f"the name of a step has {len(key)} bytes, at most {NAME_BYTES_MAX}")
+        raise StepNameError(
+            f"the name of a step has {len(key)} bytes, but at most {NAME_BYTES_MAX} are allowed"
+        )
     return key
 
 
@@ -59,10 +61,10 @@ def _is_name(name: object) -> bool:
 
 
 def shown(key: bytes) -> str:
-    """For people: mail / ann@example.org."""
+    """Formats a key for display, as in `mail / ann@example.org`."""
     return name_text(msgspec.json.decode(key))
 
 
-def read(told: object) -> bytes:
-    """The key of a name that a node has told."""
-    return msgspec.json.encode(told)
+def read(stored_name: object) -> bytes:
+    """Returns the key for a step name that a node has sent."""
+    return msgspec.json.encode(stored_name)

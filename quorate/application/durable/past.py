@@ -1,4 +1,4 @@
-"""What a function has behind it, as its store tells it."""
+"""The step journal of a durable function: the records that its attempts have saved."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .decisions import TOOK_OVER, Decision, decision_of
 from .names import Name
 from .store import Store
 
-SLEPT = b"true"  # of a sleep that had company: it tells when the function woke up
+SLEPT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
 
 # The first part of the name of a receive that only looks for an older message than a cancelled
 # receive has got. No call has that name, so its message is for whichever receive takes it over.
@@ -26,13 +26,13 @@ OLDER_MESSAGE = "(older message)"
 
 
 class Past:
-    """Of one attempt, which reads it once and then what is new. Results are kept until they are
-    asked for."""
+    """One attempt's view of the step journal. It reads all records once, and then only new ones. A
+    result is kept until the code asks for it."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.saved: dict[bytes, StepView] = {}  # and not asked for yet
-        self.opened: dict[bytes, tuple[int, float]] = {}  # waits: their numbers, and until when
+        self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
+        self.opened: dict[bytes, tuple[int, float]] = {}  # open waits: number and deadline
         self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
         self.inherited = 0  # So many records are events from before `BeginAgain`.
@@ -42,14 +42,14 @@ class Past:
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
         self.first_names: dict[bytes, bytes] = {}  # the reverse
-        self._times: list[datetime] = []  # when things had ended, but for sleeps
-        self._numbers: list[int] = []  # of these things
+        self._times: list[datetime] = []  # the end times of records other than sleeps
+        self._numbers: list[int] = []  # the numbers of those records
         self._read_at = 0.0
         self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
         self._reading: asyncio.Task[None] | None = None
-        self.seen = 0  # the number of the last end that was read from the store
-        self.own = 0  # and so many more that this attempt has saved since
-        self.told = 0  # so many waits were ended by others, as far as is known here
+        self.seen = 0  # the number of the last finished record that was read
+        self.own = 0  # how many records this attempt has saved since then
+        self.told = 0  # how many waits are known to have been ended from outside
         self.created_at = ""
         self.restarts = 0
         self.holds = False
@@ -57,11 +57,11 @@ class Past:
         self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
     @cached_property
-    def _looking(self) -> asyncio.Lock:
+    def _poll_lock(self) -> asyncio.Lock:
         return asyncio.Lock()
 
     async def ready(self) -> None:
-        """Returns once it is read."""
+        """Returns once the journal has been read."""
         if self._reading is None:
             self._reading = asyncio.create_task(self._read(), context=Variables())
         if not self._reading.done():
@@ -115,18 +115,19 @@ class Past:
             self.origins[item.number] = self.origins.get(event.number, event.number)
 
     def was_saved(self, number: int) -> bool:
-        """By this attempt, as the thing of that number; 0: it is none. Returns whether others had
-        ended something before it that is not known here."""
+        """Notes that this attempt has saved record `number`. Returns whether there are earlier
+        records that it has not read."""
         self.own += number > self.seen
         return number > self.seen + self.own
 
     async def look(self) -> list[tuple[bytes, bool]]:
-        """What has ended since: the names, and whether others have ended it."""
+        """Reads the new records. Returns each key, and whether the record was ended from
+        outside."""
         if self._reading is None:
             return []
         await self.ready()
         ended: list[tuple[bytes, bool]] = []
-        async with self._looking:
+        async with self._poll_lock:
             after: int | None = self.seen
             while after is not None:
                 answer = await self._store.read(after, news=True)
@@ -137,25 +138,26 @@ class Past:
                     if _is_open(item):
                         continue
                     self._note(item)
-                    key, is_told = self._key_of(item.name), _is_told(item)
-                    ended.append((key, is_told))
-                    if is_told and item.kind != "cancellation":
+                    key, is_external = self._key_of(item.name), _is_external(item)
+                    ended.append((key, is_external))
+                    if is_external and item.kind != "cancellation":
                         self.saved[key] = item
             self.own = 0
         return ended
 
     def _note(self, item: StepView) -> None:
         self.seen = max(self.seen, item.number)
-        self.told += _is_told(item)
+        self.told += _is_external(item)
         if item.kind == "cancellation":
             self.cancellation = item.number
 
     def due_of(self, item: StepView) -> float:
-        """On the store's clock."""
+        """Returns when the item is due, on the store's clock."""
         return math.inf if item.due_seconds is None else self._read_at + item.due_seconds
 
     def place_of(self, slept: StepView) -> float:
-        """Among what has ended. A sleep is saved when it begins."""
+        """Returns the position of a sleep's end among the records. Its own number marks only its
+        start."""
         if bytes(slept.result) == SLEPT or slept.ended_at is None:
             return slept.number
         before = bisect_right(self._times, slept.ended_at)
@@ -164,7 +166,7 @@ class Past:
     # -- names -----------------------------------------------------------------------------------
 
     def rename(self, old: Name, new: Name) -> None:
-        """What was saved under the old name is found under the new one."""
+        """Makes records that were saved under the old name available under the new name."""
         before, now = names.key_of(old), names.key_of(new)
         self._renamed[before], self.first_names[now] = now, before
         if before in self.saved and now not in self.saved:
@@ -186,17 +188,17 @@ class Past:
         return names[1:]
 
     def first_name(self, key: bytes) -> bytes:
-        """The one that earlier releases of the code have used."""
+        """Returns the key that this step had before `ctx.renamed`, or the key itself."""
         return self.first_names.get(key, key)
 
 
 def _is_open(item: StepView) -> bool:
-    """Others will end it."""
+    """Whether the record is a wait that has yet to be ended from outside."""
     return item.status == "waiting" and item.kind != "sleep"
 
 
-def _is_told(item: StepView) -> bool:
-    """Others have ended it."""
+def _is_external(item: StepView) -> bool:
+    """Whether the record was ended from outside, rather than by the function."""
     return item.kind not in ("step", "sleep", "clean_up") and item.status not in (
         "waiting",
         "missed",

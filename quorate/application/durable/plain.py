@@ -1,7 +1,7 @@
-"""The calls of a context from threads: they return values, where coroutines get awaitables.
+"""Makes durable calls from plain functions, where they block instead of returning awaitables.
 
-One declaration serves both. The work is a coroutine on the event loop, as for an `async def`; the
-thread waits for it, and runs meanwhile what steps have to call, as if it called that by itself.
+Each call runs as a coroutine on the event loop, as it does for an `async def`. The calling thread
+waits for it, and meanwhile runs the step's function, as if it had called that directly.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ T = TypeVar("T")
 Order = Callable[[], None]
 
 STOP_SECONDS = 2.0  # for a step of a cancelled job to end by itself
-LOOK_SECONDS = 1.0  # Python interrupts no thread that waits, so it looks now and then
+LOOK_SECONDS = 1.0  # Python cannot interrupt a blocked thread, so the thread polls.
 
 
 class WrongCall(NonRetryable, TypeError):
-    """A call of a context lacks an argument, or has one too many."""
+    """A durable call has missing, extra or conflicting arguments."""
 
 
 _CALLED: ContextVar[bool] = ContextVar("quorate_called", default=False)
@@ -43,8 +43,8 @@ _CALLED: ContextVar[bool] = ContextVar("quorate_called", default=False)
 
 @contextmanager
 def called_directly() -> Iterator[None]:
-    """Around the call of a plain function, which may come from a coroutine, as in a test: it gets
-    values there, too. A coroutine that it only returns runs later, and gets awaitables."""
+    """Makes durable calls block even on an event loop, for a plain task that a test calls directly.
+    A coroutine that the task returns runs later, and gets awaitables."""
     token = _CALLED.set(True)
     try:
         yield
@@ -53,8 +53,8 @@ def called_directly() -> Iterator[None]:
 
 
 def blocks_in_threads(kind: type[T]) -> type[T]:
-    """For a class whose coroutine methods are calls of a context, or of what that has made and
-    which knows it as `_calls`: where no event loop runs, they return values."""
+    """A class decorator that makes public coroutine methods block where no event loop runs. An
+    instance must be a context, or hold one as `_calls`."""
     for name, method in list(vars(kind).items()):
         if inspect.iscoroutinefunction(method) and not name.startswith("_"):
             setattr(kind, name, _either(method))
@@ -90,18 +90,19 @@ def _made(
 
 
 def _wrong_call(error: TypeError) -> WrongCall:
-    """Nothing of the call has run yet, so the error is about arguments. Users know no `Calls`."""
-    told = f"ctx.{str(error).partition('.')[2]}"
-    cure = ': say how long to wait, as in timeout="2d"' if "'timeout'" in told else ""
-    return WrongCall(told + cure)
+    """Rewords Python's error about arguments, so that it names `ctx` instead of the class
+    `Calls`."""
+    message = f"ctx.{str(error).partition('.')[2]}"
+    advice = ': say how long to wait, as in timeout="2d"' if "'timeout'" in message else ""
+    return WrongCall(message + advice)
 
 
 class ThreadWait:
-    """One call of a thread, which waits for it."""
+    """One durable call from a thread, which blocks until the event loop has carried it out."""
 
     def __init__(self, context: Context, work: Callable[[], Awaitable[Any]]) -> None:
         thread = threading.current_thread()
-        # Whether the function of the job runs in it, rather than what that has started.
+        # Whether this is the job's own thread, rather than one that the job has started.
         self.is_own = hasattr(thread, "ended") or thread is threading.main_thread()
         self.thread_ended: asyncio.Future[Any] | None = getattr(thread, "ended", None)
         self.thread_id = threading.get_ident()
@@ -114,13 +115,14 @@ class ThreadWait:
         self._ended: tuple[Any, BaseException | None] | None = None
         self._runs_step = False
         self._is_stopped = False
-        self._is_alone = False  # the thread waits no longer
+        self._is_alone = False  # The thread has stopped waiting.
         self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
 
     # -- in the thread ---------------------------------------------------------------------------
 
     def value(self) -> Any:
-        """What the call returns; raises what it raises, and ThreadStopped if the job has to end."""
+        """Blocks and returns the call's result. Raises its error, or ThreadStopped if the job must
+        end."""
         from ..attempts.failures import own_trace
         from .thread_call import ThreadStopped
 
@@ -157,15 +159,15 @@ class ThreadWait:
                 if self._loop.is_closed():
                     raise RuntimeError("the event loop has ended") from None
 
-    def _obey(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
+    def _run_step(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
         value: Any = None
         error: BaseException | None = None
         try:
             value = call()
-        except BaseException as raised:  # whatever it is, the step ends with it
+        except BaseException as raised:  # Any exception ends the step.
             error = raised
         try:
-            self._loop.call_soon_threadsafe(_tell, ended, (value, error))
+            self._loop.call_soon_threadsafe(_resolve, ended, (value, error))
         finally:
             error = None  # its traceback holds this frame
 
@@ -176,7 +178,7 @@ class ThreadWait:
 
         _WAITING.set(self)
         _CALLED.set(False)
-        if CURRENT.get(None) is None:  # a thread that the job has started knows no variables of it
+        if CURRENT.get(None) is None:  # A thread that the job started lacks its context variables.
             CURRENT.set(lambda: self._context)
         self._task = self._loop.create_task(self._run())
         self._task.add_done_callback(self._over)
@@ -186,7 +188,8 @@ class ThreadWait:
         context.threads.begin(self, is_over=context.is_stopped)
 
     async def _run(self) -> None:
-        """Nothing is raised here: what ends a thread would end the loop."""
+        """Runs the call and stores its outcome. It never raises, as a SystemExit would end the
+        loop."""
         try:
             self._ended = await self._work(), None
         except asyncio.CancelledError:
@@ -204,22 +207,23 @@ class ThreadWait:
             self._task.cancel()
 
     def stop(self) -> None:
-        """The job has to end; from any thread."""
+        """Stops the call because the job has to end. It is thread-safe."""
         with suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._stop)
 
     def _stop(self) -> None:
-        """A step that runs in the thread sees it by `ctx.cancelled`, and what it returns is still
-        saved."""
+        """Cancels the call, unless a step is running in the thread. That step sees `ctx.cancelled`,
+        and its result is still saved."""
         if self._runs_step:
             self._is_stopped = True
-            if self._context.is_cleaning_up:  # The worker does not insist then.
+            if self._context.is_cleaning_up:  # The worker does not interrupt a clean-up.
                 self._loop.call_later(STOP_SECONDS, self._cancel)
         else:
             self._cancel()
 
     async def serve(self, function: Callable[[], Any]) -> Any:
-        """What it returns in the thread. It has ended when this does."""
+        """Runs the function in the waiting thread and returns its result. If this coroutine is
+        cancelled, it interrupts the function and waits for its end."""
         from .thread_call import ThreadCall
 
         ended: asyncio.Future[Any] = self._loop.create_future()
@@ -227,10 +231,10 @@ class ThreadWait:
         variables.run(_CALLED.set, self._is_called)
         call = ThreadCall(partial(variables.run, function), StepStopped)
         self._runs_step = True
-        self._orders.put(partial(self._obey, call, ended))
+        self._orders.put(partial(self._run_step, call, ended))
         try:
             value, error = await asyncio.shield(ended)
-        except asyncio.CancelledError:  # its time is up
+        except asyncio.CancelledError:  # The step timed out.
             while not ended.done() and not self._is_alone:
                 call.interrupt()
                 await asyncio.wait((ended,), timeout=INSIST_SECONDS)
@@ -238,7 +242,7 @@ class ThreadWait:
         finally:
             self._runs_step = False
             if self._is_stopped:
-                self._loop.call_soon(self._cancel)  # when the result is on its way
+                self._loop.call_soon(self._cancel)  # after the result has been sent
         if error is None:
             return value
         raise error
@@ -251,26 +255,27 @@ _WAITING: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", defa
 
 
 class Threads:
-    """Those of one attempt that wait for its calls. On the loop."""
+    """The threads of one attempt that wait for durable calls. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self.waits: set[ThreadWait] = set()
-        self._is_told = False
+        self._has_stopped = False
 
     def begin(self, wait: ThreadWait, *, is_over: bool) -> None:
         self.waits.add(wait)
-        if is_over and not self._is_told:
+        if is_over and not self._has_stopped:
             self.stop()
 
     def stop(self) -> None:
-        """Ends what they wait for. What they call after that, to clean up, goes on."""
+        """Stops the calls in progress. Calls that the threads make afterwards, to clean up, still
+        run."""
         for wait in [*self.waits]:
-            self._is_told = True
+            self._has_stopped = True
             wait.stop()
 
     @property
     def has_own(self) -> bool:
-        """Whether the job's own thread is among them, so that nothing goes on in it."""
+        """Whether the job's own thread is among the waiting threads, and is therefore idle."""
         return any(wait.is_own for wait in self.waits)
 
     def joined(self) -> list[asyncio.Future[Any]]:
@@ -279,33 +284,34 @@ class Threads:
 
 
 def waiting_call() -> ThreadWait | None:
-    """The thread whose call the current task carries out."""
+    """Returns the thread's call that the current task carries out, if any."""
     wait = _WAITING.get()
     return wait if wait is not None and wait.serves(asyncio.current_task()) else None
 
 
 def finish_from_thread(context: Context, error: BaseException | None) -> None:
-    """`Function.finish` for a function that has a process, and so no event loop of its own."""
+    """Runs `Function.finish` for a function in a pool process, which has no event loop of its
+    own."""
     if context.has_steps and context.function().needs_finish:
         finishing = context.function().finish(error)
         asyncio.run_coroutine_threadsafe(finishing, context.event_loop or _spare_loop()).result()
 
 
 def waiting_thread() -> int:
-    """Whose call this is; 0 if it comes from no thread that waits for it."""
+    """Returns the id of the thread that waits for the current call, or 0."""
     wait = _WAITING.get()
     return 0 if wait is None else wait.thread_id
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
-    """Calls it in the thread that waits for this call, else in one of its own."""
+    """Runs the function in the thread that waits for the current call, or else in a pool thread."""
     wait = _WAITING.get()
     if wait is None or not wait.serves(asyncio.current_task()):
         return await run_in_thread(function)
     return await wait.serve(function)
 
 
-def _tell(ended: asyncio.Future[Any], outcome: object) -> None:
+def _resolve(ended: asyncio.Future[Any], outcome: object) -> None:
     if not ended.done():
         ended.set_result(outcome)
 
@@ -315,7 +321,7 @@ _making = threading.Lock()
 
 
 def _spare_loop() -> asyncio.AbstractEventLoop:
-    """For calls outside of a worker, and in a process that runs one job."""
+    """Returns a background event loop, for calls outside a worker and in pool processes."""
     from ...clients.sync import LoopThread
 
     with _making:

@@ -1,4 +1,4 @@
-"""`ctx.ask`: a function asks people, and waits for their answer like for anything else."""
+"""`ctx.ask`: asks a person a question, and waits durably for the answer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Answer(msgspec.Struct, Generic[T], frozen=True):
-    """What somebody has answered, and who and when."""
+    """The answer to `ctx.ask`: its `value`, who gave it (`by`) and when (`at`)."""
 
     value: T
     by: str
@@ -46,32 +46,33 @@ async def ask(
     name: Name | None,
 ) -> Answer[Any] | None:
     """See `Context.ask`."""
-    said_as = question if name is None else name
+    wait_name = question if name is None else name
     try:
         schema, decode = _schema_of(returns), payloads.decoder_for(returns, "the answer")
         remind_seconds = 0.0 if remind is None else to_seconds(remind)
         asked = Asked(question, schema, to, text, remind_seconds)
-        asked = msgspec.json.decode(msgspec.json.encode(asked), type=Asked)  # with its limits
+        # Decoding validates the limits.
+        asked = msgspec.json.decode(msgspec.json.encode(asked), type=Asked)
     except (TypeError, msgspec.ValidationError, TaskDefinitionError) as error:
-        if "schema_hook" in str(error):  # which is for who calls msgspec
+        if "schema_hook" in str(error):  # msgspec's advice would not help the user.
             error = TypeError(
-                f"{returns!r} has no form: ask for a bool, int, float, str or Literal, or for a "
-                "dataclass of them"
+                f"{returns!r} cannot be shown as a form: ask for a bool, int, float, str "
+                "or Literal, or for a dataclass of them"
             )
-        told = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
-        raise StepRefused(f"{question!r:.100} cannot be asked: {told}") from error
+        reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
+        raise StepRefused(f"{question!r:.100} cannot be asked: {reason}") from error
     wanted = Said("wait", seconds=end_of(timeout), question=asked)
-    found = await function.wait(said_as, wanted)
+    found = await function.wait(wait_name, wanted)
     if found is None:
         return None
-    value = read_as(decode, bytes(found.result), names.key_of(said_as))
+    value = read_as(decode, bytes(found.result), names.key_of(wait_name))
     assert found.ended_at is not None
     return Answer(value, found.by or "", found.ended_at)
 
 
 @lru_cache(maxsize=1_000)
 def _schema_of(returns: Any) -> Raw:
-    """JSON Schema of a type. TypeError for one that nobody could check or fill in."""
+    """Returns the JSON Schema of a type. Raises TypeError if nodes could not validate it."""
     schema = _pydantic_schema(returns) if has_pydantic_model(returns) else _plain_schema(returns)
     if unknown := unknown_part(schema):
         raise TypeError(f"nodes cannot check {unknown!r} of {returns!r}: ask for a simpler type")
@@ -81,13 +82,15 @@ def _schema_of(returns: Any) -> Raw:
 def _plain_schema(returns: Any) -> dict[str, Any]:
     if _has_any_time(msgspec.inspect.type_info(returns), set()):
         raise TypeError(
-            "say of a datetime whether it has a zone: Annotated[datetime, Meta(tz=True)]"
+            "a datetime must say whether it has a time zone, as in Annotated[datetime, "
+            "Meta(tz=True)]"
         )
     return msgspec.json.schema(returns)
 
 
 def _has_any_time(kind: Any, seen: set[Any]) -> bool:
-    """Whether a part is a datetime of which JSON Schema would say no more than that it is text."""
+    """Whether the type contains a datetime without `tz`, which the schema would show as any
+    string."""
     if isinstance(kind, msgspec.inspect.DateTimeType):
         return kind.tz is None
     if getattr(kind, "cls", None) in seen:

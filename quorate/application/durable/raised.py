@@ -57,7 +57,7 @@ class Raised(msgspec.Struct, omit_defaults=True):
 
 
 def told(error: BaseException, step: str) -> msgspec.Raw:
-    """The stored form of the error of this step."""
+    """Encodes the error of this step for storage."""
     left = ALL_ERRORS_MAX
 
     def save(error: BaseException, saver: Saver, depth: int = 1) -> Raised:
@@ -128,7 +128,8 @@ def _save_arguments(raised: Raised, error: BaseException, saver: Saver) -> None:
 
 
 def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
-    """The fields in `__dict__`, the fields outside it, and the reasons for withheld fields."""
+    """Returns the fields in `__dict__`, the fields outside it, and the reasons for withheld
+    fields."""
     attributes = {name: value for name, value in vars(error).items() if not name.startswith("__")}
     slots, withheld = dict[str, Any](), dict[str, str]()
     for base in type(error).__mro__:
@@ -158,7 +159,7 @@ def _is_data(base: type, name: str) -> bool:
 
 
 def _fault(fault: Mapping[str, Any], saver: Saver) -> dict[str, Any]:
-    """One finding of pydantic. Earlier releases ignore the key `typed`."""
+    """Saves one validation error of pydantic. Earlier releases ignore the key `typed`."""
     saved = {"type": fault["type"], "msg": _encodable(fault["msg"]), "loc": [*fault["loc"]]}
     for name in fault.keys() & {"input", "ctx"}:
         with suppress(Unsavable):
@@ -176,7 +177,7 @@ def _is_of_pydantic(kind: type[BaseException]) -> bool:
 
 
 def made_again(told: msgspec.Raw | bytes) -> BaseException:
-    """An exception of the same class, if that is loaded here. Its `__init__` does not run."""
+    """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
     raised = msgspec.json.decode(told, type=Raised)
     return _made(raised, Place(raised.step, raised.type))
 
@@ -227,8 +228,8 @@ class _Parts:
         return values
 
     def error(self, kind: type[Exception], arguments: Sequence[Any], text: str | None) -> Exception:
-        """An instance of `kind`. It is one of a subclass if a field is missing or read-only, or if
-        `text` has to replace what `str` would give."""
+        """Returns an instance of `kind`. It uses a subclass if a field is missing or read-only, or
+        if `text` has to replace the result of `str`."""
         error, read_only = self._filled(kind, arguments)
         members: dict[str, Any] = {
             name: Field(name, self._at.inside(name), self.unsaved.get(name, ""))
@@ -261,7 +262,8 @@ class _Parts:
 
 
 def _of_class(raised: Raised, kind: type[Exception] | None, at: Place) -> Exception:
-    """`except` finds an error by its class, so the class matters more than the arguments."""
+    """Builds the exception. `except` matches by class, so the class matters more than the
+    arguments."""
     parts = _Parts(raised, at)
     if raised.errors:
         errors = [_made(each, Place(at.step, each.type)) for each in raised.errors]
@@ -302,7 +304,7 @@ def _group(kind: Any, message: str, errors: list[Exception], parts: _Parts) -> E
 
 
 def _stand_in(raised: Raised, parts: _Parts) -> Exception:
-    """A StepFailed that `except` also finds by the base classes of the missing class."""
+    """Returns a StepFailed that also inherits from the base classes of the missing class."""
     kind: type[Exception] = StepFailed
     for base in filter(None, map(_exception_class, raised.bases)):
         if not issubclass(kind, base):

@@ -1,8 +1,8 @@
-"""Gives saved results to code that asks for several side by side, in the order in which they ended.
+"""Delivers the results of concurrent durable calls in the order in which they ended.
 
-So a race has the same winner in each attempt: what ended first comes first. The next one waits for
-all that had begun before it ended, as far as the code still asks for that, and for a few turns of
-the loop; what is new begins after them.
+A race therefore has the same winner in every attempt. Before a result is delivered, the code gets a
+few loop iterations (turns) to make every call that had begun before that result. New work starts
+after the replay.
 """
 
 from __future__ import annotations
@@ -16,27 +16,28 @@ from heapq import heapify, heappop, heappush
 
 from ...wire.durable import StepView
 
-TURNS = 3  # that code needs to act on one result before the next one comes
+TURNS = 3  # loop iterations that code needs to act on one result
 TURNS_MAX = 30  # for code that has changed, or does other things first
 
 
 class Recall:
-    """On one event loop. `waiting`: what is saved and was not asked for yet, by its key."""
+    """A queue that releases waiting calls in journal order. `saved` holds the records that the code
+    has not asked for yet, by key."""
 
     def __init__(
         self, saved: dict[bytes, StepView], on_idle: Callable[[], None] = lambda: None
     ) -> None:
         self._on_idle = on_idle
         self._saved = saved
-        self._began: list[tuple[int, bytes]] | None = None  # is made when somebody asks
+        self._began: list[tuple[int, bytes]] | None = None  # built on first use
         self._asked: list[tuple[float, int, asyncio.Future[None]]] = []
-        self._kept: dict[float, asyncio.Future[None]] = {}  # places of those who will ask
+        self._kept: dict[float, asyncio.Future[None]] = {}  # positions that `keeping` has reserved
         self._count = 0
         self._giving: asyncio.Task[None] | None = None
-        self.is_giving = False  # What comes now has company. Invariant: `_giving` is not None.
+        self.is_giving = False  # Results are being delivered. Invariant: `_giving` is not None.
 
     def turn(self, place: float) -> asyncio.Future[None]:
-        """Done when it is the turn of what ended at this place."""
+        """Returns a future that is done when the result at this position may be delivered."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._count += 1
         heappush(self._asked, (place, self._count, future))
@@ -45,8 +46,7 @@ class Recall:
 
     @contextmanager
     def keeping(self, place: float) -> Iterator[None]:
-        """Nobody behind this place gets his turn within. Whoever keeps it asks for it at once
-        then."""
+        """Holds back later results during the block. The caller must call `turn` right after it."""
         kept = self._kept[place] = asyncio.get_running_loop().create_future()
         try:
             yield
@@ -55,7 +55,7 @@ class Recall:
             kept.set_result(None)
 
     async def over(self) -> None:
-        """Returns once nobody has asked for a few turns."""
+        """Returns once no result has been requested for a few loop iterations."""
         if self._giving is None and not self._saved:
             return
         await turns(TURNS)
@@ -84,13 +84,13 @@ class Recall:
             await turns(TURNS)
         finally:
             self._giving, self.is_giving = None, False
-            if self._asked:  # somebody came in the last turns
+            if self._asked:  # A request came during the last iterations.
                 self._go_on()
             else:
                 self._on_idle()
 
     def _expects(self, place: float) -> bool:
-        """Whether something that began before this ended was not asked for yet."""
+        """Whether the code has yet to make a saved call that began before this position."""
         if self._began is None:
             self._began = [(item.began, key) for key, item in self._saved.items()]
             heapify(self._began)

@@ -1,4 +1,4 @@
-"""What steps return: saved as JSON, and always read back from it."""
+"""Encodes step results as JSON, and decodes them. The code always receives the decoded copy."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from . import names
 
 
 class StepRefused(NonRetryable):
-    """What a step returned cannot be kept, or a function has too many of them. To run it again
-    would not help, and might cost as much again."""
+    """A step or wait cannot be saved, or the function has too many. The job is not retried, because
+    a retry would repeat the work and fail again."""
 
     code = "step_refused"
 
@@ -27,7 +27,7 @@ def decoder_of(returns: Any) -> payloads.Decoder:
 
 @lru_cache(maxsize=1_000)
 def _known_decoder(returns: Any) -> payloads.Decoder:
-    """To make one takes longer than many steps."""
+    """Caches decoders, because building one takes longer than many steps."""
     return payloads.decoder_for(returns, "what a step returns")
 
 
@@ -36,8 +36,8 @@ def text_of(value: Any, key: bytes) -> bytes:
         return payloads.encode_result(value)
     except (TypeError, ValueError, QuorateError) as error:
         raise StepRefused(
-            f"step {names.shown(key)!r} returned {type(value).__name__}, which cannot be saved as "
-            f"JSON ({error}): return what later steps need of it"
+            f"step {names.shown(key)!r} returned {type(value).__name__}, which cannot be "
+            f"saved as JSON ({error}): return only the data that later steps need"
         ) from error
 
 
@@ -47,7 +47,8 @@ def read_as(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
     except PayloadInvalid as error:
         name, told = names.shown(key), str(error).removeprefix("the payload does not fit: ")
         raise StepRefused(
-            f"what was saved of {name!r} does not fit its type now: {told}. Have the type take it, "
-            "as by a default, then `quorate jobs retry ID` goes on; with "
-            f"`--from {shlex.quote(name)}` that is done again"
+            f"the saved result of {name!r} does not fit its current type: {told}. Make "
+            "the type accept it, with a default for example, and resume with `quorate "
+            f"jobs retry ID`. Add `--from {shlex.quote(name)}` to run the step again "
+            "instead"
         ) from error

@@ -1,7 +1,7 @@
-"""What a running job sends to its readers before it returns: see `Context.send`.
+"""Buffers the stream chunks (pieces) that a running job sends with `Context.send`.
 
-Pieces are numbered in the order in which they were sent, by the worker, which keeps the last of
-them for a leader that has not heard them. A job that is too far ahead of the cluster waits.
+The worker numbers the chunks in order, and keeps the latest so that it can resend them to a new
+leader. A job waits when too many of its bytes are unacknowledged.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ if TYPE_CHECKING:
     from ..context import Context
 
 PIECE_BYTES_MAX = 256 << 10
-AHEAD_BYTES = 256 << 10  # of the cluster; then the next piece waits
-AHEAD_BYTES_MAX = 640 << 10  # for who does not wait
-KEPT_BYTES = 1 << 20  # for the next leader; more than any job may be ahead
-ITEM_BYTES = 64  # that a piece takes beside its text
-GROUP_BYTES = 128 << 10  # said at a time
-LOOK_SECONDS = 0.1  # a thread that waits looks whether its job was stopped
+AHEAD_BYTES = 256 << 10  # With so many bytes unacknowledged, `send` waits.
+AHEAD_BYTES_MAX = 640 << 10  # the hard limit, for code that does not await `send`
+KEPT_BYTES = 1 << 20  # Kept for a new leader. It exceeds AHEAD_BYTES_MAX.
+ITEM_BYTES = 64  # the overhead that is counted for each chunk
+GROUP_BYTES = 128 << 10  # sent in one message
+LOOK_SECONDS = 0.1  # how often a blocked thread checks whether its job was stopped
 
 
 class PieceRefused(NonRetryable):
-    """It is too large, or sent without waiting for earlier ones."""
+    """A stream chunk is too large, or was sent without waiting for earlier chunks."""
 
     code = "piece_refused"
 
 
 class _Done:
-    """To be awaited or not: nothing is left to wait for."""
+    """An awaitable that is already done, and causes no warning if it is never awaited."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()
@@ -49,8 +49,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
     text = payloads.encode_result(piece)
     if len(text) > PIECE_BYTES_MAX:
         raise PieceRefused(
-            f"a piece has at most {PIECE_BYTES_MAX >> 10} KiB, this one {len(text) >> 10}: send it "
-            "in parts, or return it"
+            f"a piece has at most {PIECE_BYTES_MAX >> 10} KiB, but this one has "
+            f"{len(text) >> 10} KiB: send it in parts, or return it as the result"
         )
     step = b""
     if context.has_steps and (running := STEP.get()) is not None:
@@ -59,7 +59,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
 
 
 class Group(NamedTuple):
-    """Pieces in a row, as they are said. `restarts`: none, but the step begins again."""
+    """Consecutive chunks of one message. With `restarts`, it has none and marks a step's
+    restart."""
 
     number: int  # of the first
     texts: list[bytes]
@@ -70,32 +71,33 @@ class Group(NamedTuple):
 class _Item(NamedTuple):
     step: bytes  # its name as JSON; empty outside of steps
     text: bytes | None  # None: the step begins again
-    end: int  # so many bytes were sent by then
+    end: int  # the total bytes sent, including this chunk
 
 
 class Sending:
-    """The pieces of one attempt. Any thread adds to them; the rest is for the worker's loop."""
+    """The stream chunks of one attempt. Any thread may add chunks. The worker's loop does the
+    rest."""
 
     def __init__(self, attempt: int, tell: Callable[[Sending], None]) -> None:
-        """`tell` is called, from any thread, when there is something to take."""
+        """`tell` is called, from any thread, when there are new chunks."""
         self.is_over = False
-        self.said = 1  # the next number to say
+        self.said = 1  # the number of the next chunk to send
         self._attempt = attempt
         self._tell = tell
         self._lock = threading.Lock()
         self._new: deque[_Item] = deque()
-        self._is_told = False
+        self._is_notified = False
         self._put_bytes = self._taken_bytes = 0
         self._kept: list[_Item] = []
-        self._first = 1  # number of the first that is kept
-        self._steps: set[bytes] = set()  # that have sent something in this attempt
+        self._first = 1  # the number of the first kept chunk
+        self._steps: set[bytes] = set()  # steps that have sent a chunk in this attempt
         self._news: list[asyncio.Future[None]] = []
         self._room = threading.Event()
 
     # -- the job ---------------------------------------------------------------------------------
 
     def put(self, step: bytes, text: bytes | None) -> None:
-        """Queues a piece; None: what this step has sent is void."""
+        """Queues a chunk. None instead invalidates the chunks that this step has sent."""
         with self._lock:
             if self._put_bytes - self._taken_bytes > AHEAD_BYTES_MAX:
                 raise PieceRefused(
@@ -104,8 +106,8 @@ class Sending:
                 )
             self._put_bytes += ITEM_BYTES + len(text or b"")
             self._new.append(_Item(step, text, self._put_bytes))
-            was_told, self._is_told = self._is_told, True
-        if not was_told:
+            was_notified, self._is_notified = self._is_notified, True
+        if not was_notified:
             self._tell(self)
 
     @property
@@ -117,14 +119,14 @@ class Sending:
             await self._next_news()
 
     def wait_room(self, context: Context) -> None:
-        """The same in a thread; also ends when the job has to stop."""
+        """Blocks the thread until there is room, or until the job has to stop."""
         while not (self.has_room or context.cancelled):
             self._room.clear()
             if not self.has_room:
                 self._room.wait(LOOK_SECONDS)
 
     async def taken(self) -> None:
-        """Returns once the cluster has all of it."""
+        """Returns once the cluster has acknowledged every chunk."""
         while self._taken_bytes < self._put_bytes:
             await self._next_news()
 
@@ -136,21 +138,22 @@ class Sending:
     # -- the worker ------------------------------------------------------------------------------
 
     def number(self, mask: Callable[[bytes], bytes]) -> None:
-        """Gives what is new its numbers."""
+        """Numbers the new chunks and masks the secrets in them."""
         with self._lock:
-            new, self._new, self._is_told = self._new, deque(), False
+            new, self._new, self._is_notified = self._new, deque(), False
         for item in new:
             is_first = item.step not in self._steps
             self._steps.add(item.step)
             if is_first and self._attempt > 1 and item.text is not None:
-                # An earlier one may have come as far. The cluster knows whether it has sent.
+                # An earlier attempt may have sent chunks for this step. The cluster knows.
                 self._kept.append(_Item(item.step, None, item.end))
             masked = item.text if item.text is None else mask(item.text)
             self._kept.append(item._replace(text=masked))
         self._cut()
 
     def _cut(self) -> None:
-        """What was taken may go; many at a time, as the rest of the list moves."""
+        """Drops old, acknowledged chunks. It drops many at once, because the list has to be
+        moved."""
         kept = self._kept
         if not kept or kept[-1].end - kept[0].end <= KEPT_BYTES:
             return
@@ -161,7 +164,7 @@ class Sending:
         self.said = max(self.said, self._first)
 
     def unsaid(self) -> Iterator[Group]:
-        """What is to be said next, in parts."""
+        """Yields the unsent chunks in groups, and marks them as sent."""
         while (at := self.said - self._first) < len(self._kept):
             group, size = Group(self.said, [], self._kept[at].step, self._kept[at].text is None), 0
             for step, text, _ in self._kept[at : at + GROUP_BYTES // ITEM_BYTES]:
@@ -175,7 +178,7 @@ class Sending:
             yield group
 
     def say_again(self, number: int = 1) -> None:
-        """The node lacks all from this one on."""
+        """Rewinds, so that the chunks from `number` on are sent again."""
         self.said = max(number, self._first)
 
     @property
@@ -185,24 +188,24 @@ class Sending:
 
     @property
     def oldest(self) -> int:
-        """The number of the first piece that is still here."""
+        """The number of the oldest kept chunk."""
         return self._first
 
     def took(self, number: int) -> None:
-        """The cluster has all up to this one."""
+        """Records that the cluster has acknowledged the chunks up to `number`."""
         if 0 <= number - self._first < len(self._kept):
             self._taken_bytes = max(self._taken_bytes, self._kept[number - self._first].end)
-        self._tell_news()
+        self._wake_waiters()
 
     def drop(self) -> None:
-        """Nobody takes it."""
+        """Discards the queued chunks and releases the waiting senders."""
         with self._lock:
             self._new.clear()
-            self._is_told = False
+            self._is_notified = False
             self._taken_bytes = self._put_bytes
-        self._tell_news()
+        self._wake_waiters()
 
-    def _tell_news(self) -> None:
+    def _wake_waiters(self) -> None:
         news, self._news = self._news, []
         for future in news:
             if not future.done():
@@ -216,7 +219,7 @@ class Sending:
 
 
 def void(context: Context, step: bytes) -> None:
-    """The step runs again: what it has sent does not count."""
+    """Invalidates the chunks of a step that is about to run again."""
     if (sending := context.sending) is not None:
         sending.put(step, None)
     elif context.attempt > 1:  # An earlier attempt may have sent something.
@@ -224,6 +227,7 @@ def void(context: Context, step: bytes) -> None:
 
 
 async def settled(context: Context) -> None:
-    """A step ends after what it has sent: attempts that find it saved send nothing."""
+    """Waits until all chunks are acknowledged. A step is saved only then, as a replay sends
+    nothing."""
     if (sending := context.sending) is not None:
         await sending.taken()

@@ -19,7 +19,7 @@ Outcome = tuple[Any, BaseException | None]
 
 
 class StepStopped(BaseException):
-    """Raised in a step whose time is up. No `except Exception` swallows it."""
+    """Raised in a step that has timed out. `except Exception` does not catch it."""
 
 
 class StepThread:
@@ -62,13 +62,13 @@ class StepThreads(Struct, eq=False):
             thread.interrupt()
 
     async def stop(self) -> None:
-        """Interrupts them, and returns when they have ended."""
+        """Interrupts the threads, and returns when they have ended."""
         while running := self.running:
             self.interrupt()
             await asyncio.wait(running, timeout=INSIST_SECONDS)
 
     def result(self) -> tuple[Any] | None:
-        """What the step has returned after all, once its thread has ended."""
+        """Returns the step's late result in a 1-tuple, or None. The thread must have ended."""
         if self.has_nested_steps or len(self.left) != 1:
             return None
         value, error = self.left[0].ended.result()

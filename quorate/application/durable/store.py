@@ -1,4 +1,4 @@
-"""Where a function finds and saves what it has done: the cluster, or a test's memory."""
+"""The interface through which a durable function saves its steps, to the cluster or in a test."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ...errors import RetryLater
 from ...wire.durable import Kind, MoveAnswer, StepsAnswer
 from ...wire.questions import Asked
 
-LOST = ("stale_attempt", "unknown_job", "not_cancellable")  # another attempt has the job, or none
+LOST = ("stale_attempt", "unknown_job", "not_cancellable")  # The attempt no longer owns the job.
 
 
 class Said(Struct, frozen=True):
-    """What a function says, as `quorate.wire.durable.Move` has it."""
+    """A move: one request of a function to its store. It mirrors `quorate.wire.durable.Move`."""
 
     kind: Kind
     name: bytes = b"null"
@@ -27,74 +27,78 @@ class Said(Struct, frozen=True):
     events: tuple[str, ...] = ()
     wait: int = 0
     known: int = 0
-    pause: float | None = None  # until the next try, if the step itself has said so
+    pause: float | None = None  # the retry delay, if the step's exception asked for one
     question: Asked | None = None
-    is_shown: bool = False  # to people, so secrets in it are hidden
+    is_shown: bool = False  # People can see the value, so secrets in it are masked.
 
 
-ASKS = Said("close")  # whether the job is here: no wait has the number 0
+ASKS = Said("close")  # A no-op that checks ownership of the job: no wait has number 0.
 
 
 class Patience(NamedTuple):
-    """How long a function stays at its worker while nothing but waits is left."""
+    """How long an idle function stays on its worker before it is suspended."""
 
     stay_seconds: float = 60.0
-    held_seconds: float = 0.05  # where others could use what the job has
-    away_seconds_min: float = 2.0  # for less it is not worth to leave
+    held_seconds: float = 0.05  # applies if other jobs need what this job holds
+    away_seconds_min: float = 2.0  # A shorter wait is not worth a suspension.
 
 
-IN_THREAD = Patience(stay_seconds=1.0)  # a plain function holds one while it waits
+IN_THREAD = Patience(stay_seconds=1.0)  # A plain function holds a thread while it waits.
 
 
 class Store(Protocol):
-    """Of one attempt. `read` and `say` try until they have an answer, or are cancelled."""
+    """The step storage of one attempt. `read` and `say` retry until they are answered or
+    cancelled."""
 
     patience: Patience = Patience()
-    is_alone: bool = False  # no cluster is there that could run other jobs
-    # If it is alone, what runs the job of a `ctx.call` in place of a plain call; for `eager`.
+    is_alone: bool = False  # There is no cluster that could run other jobs.
+    # Without a cluster, this runs the job of a `ctx.call` instead of a direct call. `eager` sets
+    # it.
     run_call: Callable[[Any], Awaitable[Any]] | None = None
-    refusal: RetryLater | None = None  # as the cluster saves no steps yet
+    refusal: RetryLater | None = None  # set if the cluster cannot save steps yet
 
     def time(self) -> float:
-        """By which waits end."""
+        """Returns the monotonic time by which waits are measured."""
         return asyncio.get_running_loop().time()
 
     def now(self) -> datetime:
-        """The time of day that goes with `time`."""
+        """Returns the wall-clock time that corresponds to `time`."""
         return datetime.now(UTC)
 
     def is_held(self, asked_at: float | None = None) -> bool:
-        """Whether no other attempt can have the job. `asked_at`: the cluster was asked then, and
-        has said that it is here."""
+        """Whether this attempt certainly still owns the job. `asked_at` is the time of a request in
+        which the cluster has confirmed that."""
         return True
 
     def listen(self, listener: Callable[[], None]) -> None:
-        """It is called when a wait may have ended, unless somebody else tells the function."""
+        """Registers a callback for when a wait may have ended. A worker notifies the function
+        directly."""
         return
 
     def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-        """The function would leave for so long, but these tasks wait under timers of their own."""
+        """Reports that the timers of these tasks prevent a suspension that would last `seconds`."""
         return
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
-        """What has ended since so many things had, and what is waited for. `news`: without what
-        steps have returned."""
+        """Returns the records after number `after`, and the open waits. `news` omits step
+        results."""
 
     async def metadata(self) -> Mapping[str, str]:
-        """What the job was submitted with, beside its payload."""
+        """Returns the job's metadata."""
         return {}
 
     async def keep_output(self, output: bytes) -> bytes:
-        """What the cluster gets of a job's output: itself, or a reference to where it is stored."""
+        """Returns the output to report to the cluster: the output itself, or a reference to it."""
         return output
 
     def say(self, said: Said) -> Awaitable[MoveAnswer]:
-        """Done once it is on a majority of disks, or refused. What is said first comes first."""
+        """Sends a move. The result is done once the move is committed or refused. Order is
+        preserved."""
 
 
 async def held(store: Store, say: Callable[[Said], Awaitable[MoveAnswer]]) -> MoveAnswer:
-    """Returns when the job is certainly here: else others may have done its next step. Or what the
-    cluster has against it."""
+    """Waits until the cluster confirms that this attempt owns the job, or returns its refusal.
+    Otherwise another attempt may have run the next step already."""
     asked_at, answer = None, MoveAnswer()
     while not answer.code and not store.is_held(asked_at):
         asked_at = asyncio.get_running_loop().time()
@@ -103,7 +107,7 @@ async def held(store: Store, say: Callable[[Said], Awaitable[MoveAnswer]]) -> Mo
 
 
 class NoStore(Store):
-    """Outside of a cluster nothing is saved: a plain call runs each step."""
+    """The store of a task that is called directly. It saves nothing, so every step runs."""
 
     is_alone = True
 
@@ -112,8 +116,8 @@ class NoStore(Store):
 
     async def say(self, said: Said) -> MoveAnswer:
         if said.kind in ("wait", "receive"):
-            told = (
+            message = (
                 "nobody can end this wait, as no worker runs the task: submit it, or test it with "
             )
-            return MoveAnswer("no_cluster", f"{told}quorate.testing.run_task")
+            return MoveAnswer("no_cluster", f"{message}quorate.testing.run_task")
         return MoveAnswer("news" if said.kind == "leave" else "")

@@ -1,4 +1,4 @@
-"""The context of a plain function."""
+"""`SyncContext`, the context that a plain (not async) function receives."""
 
 from __future__ import annotations
 

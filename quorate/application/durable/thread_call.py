@@ -1,7 +1,7 @@
-"""One call of a plain function in a thread, which can be told to end.
+"""An interruptible call of a plain function in a thread.
 
-Python cannot stop a thread, but it can raise an exception in one. The function meets it at its next
-step in Python, so a call into C that takes an hour ends after that hour.
+Python cannot stop a thread, but it can raise an exception in one. The exception is delivered at the
+next bytecode instruction, so a long call into C is not interrupted.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from ..attempts.forks import end_child
 
 
 class ThreadStopped(BaseException):
-    """Raised in a plain function whose job has to end. No `except Exception` swallows it."""
+    """Raised in a plain function whose job has to end. `except Exception` does not catch it."""
 
 
 class ThreadCall:
-    """Calls `function` once, in whichever thread; `interrupt` from another one raises `kind`."""
+    """Calls `function` once. `interrupt`, from another thread, raises `kind` inside the call."""
 
     __slots__ = ("_function", "_kind", "_lock", "_stopped", "_thread_id")
 
@@ -30,7 +30,7 @@ class ThreadCall:
         self._function = function
         self._kind = kind
         self._lock = threading.Lock()
-        self._thread_id = 0  # while it runs
+        self._thread_id = 0  # set while the function runs
         self._stopped = False
 
     def __call__(self) -> Any:
@@ -40,17 +40,17 @@ class ThreadCall:
             self._thread_id = threading.get_ident()
         try:
             return self._function()
-        except StopIteration as error:  # no future takes it: the job would never end
+        except StopIteration as error:  # A future rejects it, so the job would never end.
             raise RuntimeError("the task raised StopIteration") from error
         finally:
             end_child(sys.exception())
             self._leave()
 
     def _leave(self) -> None:
-        """What comes too late must not hit the next job of this thread.
+        """Consumes a late interrupt, so that it cannot hit the next job of this thread.
 
-        It is met here instead of being taken back: Python 3.11 goes on looking for what was taken
-        back, and whoever profiles or debugs the process later waits for ever.
+        The interrupt is not withdrawn instead. Python 3.11 keeps checking for a withdrawn
+        exception, which makes a later profiler or debugger hang.
         """
         is_over = False
         while not is_over:
@@ -62,11 +62,11 @@ class ThreadCall:
                 while is_sent:
                     is_sent = _raise_in(threading.get_ident(), self._kind)
                 is_over = True
-            except self._kind:  # there is one at most: the one sent took an earlier one's place
+            except self._kind:  # At most one is pending, because each replaces the previous one.
                 is_over = is_sent
 
     def interrupt(self) -> None:
-        """Ends it where it is, or before it begins."""
+        """Interrupts the call, or prevents it from starting."""
         with self._lock:
             self._stopped = True
             if self._thread_id:
@@ -74,7 +74,7 @@ class ThreadCall:
 
 
 def _raise_in(thread_id: int, kind: type[BaseException]) -> bool:
-    """False where the interpreter cannot do it."""
+    """Raises `kind` in the thread. Returns False if the interpreter does not support that."""
     raise_in = getattr(ctypes.pythonapi, "PyThreadState_SetAsyncExc", None)
     if raise_in is None:
         return False

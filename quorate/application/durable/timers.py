@@ -35,7 +35,7 @@ def may_be_awaited(task: Task) -> bool:
 
 
 def with_awaiters(task: Task) -> list[Task]:
-    """This task and all tasks that wait for it, directly or not, the nearest first."""
+    """Returns this task and all tasks that wait for it, directly or not, the nearest first."""
     futures: list[asyncio.Future[Any]] = [task]
     seen = {id(task)}
     for future in futures:
@@ -96,7 +96,7 @@ class _Timeout(Timer):
             self._timeout._on_timeout()
 
     def pause(self) -> float | None:
-        """`when()` keeps its value, because the function may read it."""
+        """Pauses the timer. `when()` keeps its value, because the function may read it."""
         handle = self._timeout._timeout_handler
         if handle is None or handle.cancelled() or not self._is_entered:
             return None
@@ -186,8 +186,8 @@ class Timers:
                 yield _Timeout(held.__self__)
 
     def claim(self, timers: Sequence[Timer]) -> list[int]:
-        """The positions of the timers that have expired and are not recorded yet. From now on they
-        count as recorded."""
+        """Returns the positions of the expired timers that are not recorded yet, and marks them as
+        recorded."""
         places = [
             place
             for place, timer in enumerate(timers)
@@ -231,7 +231,8 @@ def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
 
 
 def _is_outside_call(step: Any) -> bool:
-    """The timers inside a call belong to its step or to this package."""
+    """Whether the coroutine is outside the durable call. Timers inside it belong to the step or to
+    Quorate."""
     code = getattr(step, "cr_code", None)
     return step is not None and (code is None or not code.co_filename.startswith(HERE))
 

@@ -1,4 +1,4 @@
-"""The tries of one step: each failure is counted for it alone, and saved before the next try."""
+"""Retries of one step. Each step counts its own failures, and saves each before the next try."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Options(NamedTuple):
-    """Of single steps: see `Context.with_options`."""
+    """The options of a single step; see `Context.with_options`."""
 
     max_retries: int | None = None
     timeout_seconds: float | None = None
@@ -30,7 +30,7 @@ NO_OPTIONS = Options()
 
 
 class Tried(msgspec.Struct):
-    """What is saved of a step that is tried again."""
+    """The saved state of a step that will be retried."""
 
     tries: int
     type: str = ""
@@ -38,7 +38,7 @@ class Tried(msgspec.Struct):
 
 
 class Tries(msgspec.Struct):
-    """By the retry rule of the job, unless options say otherwise."""
+    """Counts the tries of one step, and applies the job's retry policy or the step's options."""
 
     _context: Context
     _key: bytes
@@ -48,24 +48,24 @@ class Tries(msgspec.Struct):
     _cancellations: int = 0  # that its task had received before the latest try began
 
     def go_on_after(self, saved: Raw) -> None:
-        """Earlier attempts have tried it, too."""
+        """Restores the number of tries that earlier attempts have saved."""
         self._count = msgspec.json.decode(saved, type=Tried).tries
 
     @property
     def seconds(self) -> float:
-        """Since the latest try began."""
+        """The seconds since the latest try began."""
         return time.monotonic() - self._began_at
 
     def begin(self, call: Callable[[], Awaitable[Any]], task: asyncio.Task[Any]) -> Awaitable[Any]:
-        """`task` is the current one."""
+        """Starts a try, with the step's timeout. `task` is the current task."""
         self._began_at = time.monotonic()
         self._cancellations = task.cancelling()
         seconds = self._options.timeout_seconds
         return call() if seconds is None else _within(seconds, call)
 
     def failed(self, error: Exception, began: int) -> Said | None:
-        """What the cluster is told. None: the step was to stop, whatever it has made of that, and
-        runs again."""
+        """Returns the move that records a failed try. Returns None if the try was being cancelled,
+        whatever it raised, and then the step runs again later."""
         if _cancellations() > self._cancellations:
             if self._context.cancelled:
                 raise asyncio.CancelledError from error

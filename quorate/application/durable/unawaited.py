@@ -1,4 +1,4 @@
-"""A call of a context that nobody awaits does nothing: its job must not end as if it had."""
+"""Detects durable calls that were never awaited, so that the job fails instead of skipping them."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from ...errors import NonRetryable
 if TYPE_CHECKING:
     from ..context import Context
 
-LOOK_AT = 32  # calls that are kept before those that have begun are forgotten
+PRUNE_AT = 32  # calls that are tracked before the started ones are pruned
 
 Call = Coroutine[Any, Any, Any]
 
 
 class NeverAwaited(NonRetryable):
-    """An `await` is missing. What has been saved is kept, for a retry with the mended code."""
+    """A durable call lacks its `await`. Saved steps are kept, so you can fix the code and retry."""
 
     code = "never_awaited"
 
 
 class Unawaited:
-    """Calls that one attempt has made, as far as they may not have begun."""
+    """Tracks the durable calls of one attempt that may not have started."""
 
-    __slots__ = ("_calls", "_look_at")
+    __slots__ = ("_calls", "_prune_at")
 
     def __init__(self) -> None:
         self._calls: list[Call] = []
-        self._look_at = LOOK_AT
+        self._prune_at = PRUNE_AT
 
     def add(self, call: Call) -> None:
         calls: list[Any] = self._calls
@@ -39,37 +39,39 @@ class Unawaited:
             calls[-1] = call  # The previous call has ended, as is usual.
             return
         calls.append(call)
-        if len(calls) > self._look_at:
+        if len(calls) > self._prune_at:
             self._calls = self._left()
-            self._look_at = 2 * len(self._calls) + LOOK_AT
+            self._prune_at = 2 * len(self._calls) + PRUNE_AT
 
     def _left(self) -> list[Call]:
-        """A call that was cancelled before it began is closed, and not among them."""
+        """Returns the calls that have not started. A cancelled call is closed, so it is not
+        included."""
         calls: list[Any] = self._calls
         return [c for c in calls if c.cr_frame and inspect.getcoroutinestate(c) == CORO_CREATED]
 
     def may_begin(self) -> bool:
-        """Whether a call has not begun yet, as that of a task that was created a moment ago."""
+        """Whether a call has yet to start, for example in a task that was only just created."""
         return bool(self._left())
 
     def check(self) -> None:
-        """The function has returned. Raises NeverAwaited if it has forgotten one."""
+        """Raises NeverAwaited if the function has returned without awaiting a call."""
         if not (left := self._left()):
             return
         begin_soon = {task.get_coro() for task in asyncio.all_tasks()}
         if not (left := [call for call in left if call not in begin_soon]):
             return
-        told = _shown(left[0])
+        call_text = _shown(left[0])
         for call in left:
-            call.close()  # else Python warns of it, too, whenever it comes by
+            call.close()  # Avoids Python's own warning.
         raise NeverAwaited(
-            f"{told} did nothing, as it was never awaited: write `await` before it. Then `quorate "
-            "jobs retry ID` goes on from what is saved"
+            f"{call_text} did nothing, as it was never awaited: write `await` before it. Then "
+            "`quorate jobs retry ID` resumes from the saved steps"
         )
 
 
 def cause_of(context: Context | None, error: BaseException) -> BaseException:
-    """A function that takes a call for its result fails with what Python says of coroutines."""
+    """Returns NeverAwaited if `error` came from using an unawaited call as its result, else
+    `error`."""
     if context is None or context.unawaited is None or "coroutine" not in str(error):
         return error
     if isinstance(error, TypeError | AttributeError):

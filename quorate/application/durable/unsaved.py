@@ -64,7 +64,7 @@ def unsaved_argument(text: str, at: Place, reason: str) -> str:
 
 
 def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
-    """A class that looks like `kind` and has these members."""
+    """Returns a subclass that has the name of `kind`, and these members."""
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     missing = [each for each in members.values() if isinstance(each, Field) and each.reason]
     if missing and (look_up := getattr(kind, "__getattr__", None)) is not None:
@@ -83,7 +83,7 @@ def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
 
 
 def mark_missing(instance: Any, at: Place, reasons: Mapping[str, str]) -> None:
-    """Makes these attributes of an ordinary object raise."""
+    """Makes these attributes of an ordinary object raise `FieldNotSaved` when they are read."""
     for name in reasons:
         vars(instance).pop(name, None)
     fields = {name: Field(name, at.inside(name.lstrip("_")), why) for name, why in reasons.items()}

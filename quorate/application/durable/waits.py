@@ -1,8 +1,8 @@
-"""What a function waits for at its worker, and when it leaves.
+"""Tracks the waits of a durable function, and suspends the function when it is idle.
 
-Meanwhile its slot is free for others. When nothing but waits is left for a while, the function
-leaves: the cluster is told until when, and only then is the coroutine dropped, whatever it makes of
-that. A later attempt enters again and finds all that was saved.
+A waiting function frees its slot. When it has been idle for a while, it leaves its worker: the
+cluster first records when to resume it, and only then is the coroutine dropped. A later attempt
+replays the saved steps.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .function import Function
 
 AWAY_SECONDS_MAX = 10 * 365 * 86_400.0
-PAUSES_MAX = 10  # between two looks at a function that was busy, by how long it may stay
+PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
 
 TURNS = 5
 
@@ -33,14 +33,14 @@ Waited = asyncio.Future[None]
 
 
 class Ready(NamedTuple):
-    """To leave, for so long, and to end these tasks."""
+    """A possible suspension: how long it lasts, and which asyncio tasks it ends."""
 
     away_seconds: float
     tasks: list[asyncio.Task[Any]]
 
 
 class Waits:
-    """Of one attempt. Times are those of the store's clock."""
+    """The open waits of one attempt. All times are on the store's clock."""
 
     def __init__(self, context: Context, function: Function, store: Store) -> None:
         self._context = context
@@ -48,11 +48,12 @@ class Waits:
         self._store = store
         self._by_key: dict[bytes, Waited] = {}
         self._until: dict[Waited, float] = {}
-        self._late: list[Waited] = []  # over while the function was leaving
+        self._late: list[Waited] = []  # waits that ended while the function was leaving
         self._is_leaving = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._half_at = math.inf  # on the monotonic clock: then half of the job's time has passed
+        # when half of the job's timeout has passed, on the monotonic clock
+        self._half_at = math.inf
         if context.stop_at:
             now = time.monotonic()
             self._half_at = now + (context.stop_at - now) / 2
@@ -60,7 +61,7 @@ class Waits:
         self.holds = False
 
     async def until(self, due: float, key: bytes | None = None) -> None:
-        """Returns at this time, or when `tell` has named the key."""
+        """Returns at the time `due`, or when `tell` is called with `key`."""
         loop = asyncio.get_running_loop()
         future: Waited = loop.create_future()
         after = due - self._store.time()
@@ -86,12 +87,12 @@ class Waits:
                 self._timer.cancel()
 
     def tell(self, key: bytes) -> None:
-        """What was waited for under this key has ended."""
+        """Wakes the wait with this key."""
         if (future := self._by_key.get(key)) is not None:
             self._end(future)
 
     def look_at_clock(self) -> None:
-        """It may have jumped."""
+        """Wakes the waits that are due, in case the clock has jumped."""
         now = self._store.time()
         for future in [future for future, due in self._until.items() if due <= now]:
             self._end(future)
@@ -113,11 +114,12 @@ class Waits:
 
     @property
     def _is_pressed(self) -> bool:
-        """Whether others need what the function has while it waits here, or its worker stops."""
+        """Whether the function should leave soon, as others need its resources or the worker
+        stops."""
         return self.holds or self._context.shutdown_requested or self._context.is_full
 
     def _plan(self, pause: float = 0.0) -> None:
-        """Look again when it may be time to leave, and after that pause at the earliest."""
+        """Schedules the next idle check, at least `pause` seconds from now."""
         if self._timer is not None:
             self._timer.cancel()
         patience = self._store.patience
@@ -125,13 +127,13 @@ class Waits:
         if self._is_pressed:
             stay = min(stay, patience.held_seconds)
         until_half = max(self._half_at - time.monotonic(), patience.held_seconds)
-        # Not all at once where many have begun to wait at one moment.
+        # Jitter spreads the checks of functions that began to wait together.
         seconds = max(min(stay, until_half), pause) * random.uniform(1.0, 1.1)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(seconds, self.consider, pause, context=Variables())
 
     def consider(self, paused: float = 0.0) -> None:
-        """Leaves if nothing is to be done here for a while."""
+        """Starts the suspension if the function is idle, and otherwise schedules another check."""
         if self._is_leaving or self.has_left or not self._until:
             return
         if self._ready(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
@@ -143,9 +145,11 @@ class Waits:
         self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
 
     def _ready(self, since: float) -> Ready | None:
-        """By what tasks it had after that. None if it cannot leave, or not for long enough. Where
-        the worker stops, a function that only waits but has timers of its own is handed on, to wait
-        elsewhere."""
+        """Returns the possible suspension, or None if the function is busy or its wait is short.
+
+        The tasks come from a snapshot taken after `since`. During a shutdown, a function that waits
+        under its own timers is also released, and resumes at once on another worker.
+        """
         context, is_stopping = self._context, self._context.shutdown_requested
         away_seconds = max(min(self._until.values(), default=0.0) - self._store.time(), 0.0)
         joined = context.joined()
@@ -164,15 +168,15 @@ class Waits:
         return Ready(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
 
     async def _leave(self) -> None:
-        """Nothing goes on meanwhile, or it would be done again elsewhere."""
+        """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
         considered_at, pause = asyncio.get_running_loop().time(), self._store.patience.held_seconds
         with suppress(QuorateError):  # The next call of the function gets this error, too.
             await self._function.save_decisions()
-        await asyncio.sleep(pause)  # others that leave now look at all tasks with this one
-        for _ in range(TURNS):  # what has just ended may be about to wake others
+        await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
+        for _ in range(TURNS):  # A task that has just ended may be about to wake others.
             await asyncio.sleep(0)
         ready = self._ready(considered_at)
-        # Nobody would hear of ends that came meanwhile.
+        # The cluster would not know about waits that have ended meanwhile.
         if ready is not None and not self._late and not self._function.has_unsaved_decisions:
             said = Said("leave", known=self._function.told, seconds=ready.away_seconds)
             try:

@@ -98,7 +98,7 @@ def test_only_workers_that_are_told_to_offer_it() -> None:
         ({"kind": "container"}, "missing required field `image`"),
         ({"kind": "container", "runs_in": {"image": "a", "memory": "much"}}, "cannot read 'much'"),
         ({"kind": "container", "runs_in": {"image": "a", "command": "ls"}}, "cannot have command"),
-        ({"runs_in": {"image": "a"}}, "runs_in says more of the kinds container"),
+        ({"runs_in": {"image": "a"}}, "runs_in applies only to the kinds container"),
         ({"kind": "pod"}, "unknown kind 'pod'"),
     ],
 )

@@ -99,9 +99,9 @@ async def test_a_workflow_says_how_it_can_commit_with_data(app: Scheduler) -> No
     flow = app.workflow("order")
     flow.add(send)
     for workflow in (flow, app.chain(send), app.group(send)):
-        with pytest.raises(TypeError, match="a job that begins it"):
+        with pytest.raises(TypeError, match="a job that starts it"):
             await workflow.submit(outbox="default")  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="a job that begins it"):
+        with pytest.raises(TypeError, match="a job that starts it"):
             workflow.submit_sync(outbox="default")  # type: ignore[arg-type]
 
 
