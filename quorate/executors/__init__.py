@@ -1,6 +1,10 @@
-"""Every way to run a job: one file and one line in one of these tables each.
+"""Executors: the ways to run one job, such as a coroutine, thread, process, command or HTTP
+request.
 
-Built-in names are known to every worker, even without a module of tasks.
+An `Executor` (base.py) turns a payload into an awaitable result, and `Tools` holds the resources
+that a worker's executors share. `KINDS` lists the executors for functions, and `BUILT_IN` those of
+the built-in tasks, which need no application. An executor only returns or raises. Reporting and
+retries are the worker's business.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ logger = logging.getLogger("quorate.worker")
 
 
 def _late(module: str, name: str) -> Callable[..., Any]:
-    """Loaded when a worker starts that has such tasks: few do."""
+    """Returns a factory that imports an executor on first use, because few workers need it."""
 
     def make(*args: Any, **options: Any) -> Any:
         return getattr(import_module(f".{module}", __name__), name)(*args, **options)
@@ -65,13 +69,21 @@ def executors_for(
     plain: Kind = "thread",
     without: Container[str] = (),
 ) -> dict[str, Executor]:
-    """An executor for every name a worker answers to; a task may replace a built-in. `plain`: how
-    functions run that do not say it themselves; `without`: built-in tasks that are left out."""
+    """Returns an executor for each task name that a worker offers. A task may replace a
+    built-in.
+
+    `plain` is the kind of functions that declare none. `without` lists built-in tasks to leave
+    out.
+    """
     table = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
     added = [task for task in added_tasks() if task.name not in without]
     for task in (*added, *tasks):
         if not tools.reaches(task.kind):
-            logger.info("%s is left to workers that reach its engine (%s)", task.name, task.kind)
+            logger.info(
+                "%s is left to workers that are configured for its engine (%s)",
+                task.name,
+                task.kind,
+            )
             continue
         table[task.name] = executor_of(task, tools, plain)
     return table

@@ -1,4 +1,4 @@
-"""Runs an `async def` task on the worker's event loop; a stop cancels it where it awaits."""
+"""Runs an `async def` task on the worker's event loop. A stop cancels it at its current `await`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .measuring import LoopMeter
 
 
 class AsyncFunction(Executor):
-    """An async task bound to its payload type."""
+    """The executor of an async task."""
 
     def __init__(self, task: Task[Any], tools: Tools) -> None:
         signature = task.signature()
@@ -40,7 +40,7 @@ class AsyncFunction(Executor):
             return self._start_bound(payload, get_context)
         try:
             value = self._read_one(payload)
-        except Exception:  # which is told in the task's terms
+        except Exception:  # The slow path raises a clearer error.
             return self._start_bound(payload, get_context)
         coroutine: Awaitable[Any] = self._function(value)
         return coroutine
@@ -53,7 +53,7 @@ class AsyncFunction(Executor):
         return coroutine
 
     async def call(self, arguments: dict[str, Any]) -> Any:
-        """The function with arguments that are complete."""
+        """Calls the function with arguments that are already decoded."""
         try:
             return await self._function(**arguments)
         finally:
@@ -61,8 +61,8 @@ class AsyncFunction(Executor):
 
 
 def _takes_value(function: Callable[..., Any]) -> bool:
-    """Whether its argument may come without its name, which takes half as long. What is around a
-    function may know names only."""
+    """Whether the argument can be passed by position, which is twice as fast. A wrapper may accept
+    only keywords."""
     return (
         isinstance(function, FunctionType)
         and iscoroutinefunction(function)

@@ -1,7 +1,7 @@
-"""Gathers jobs of a task and runs its function once for all of them.
+"""Collects jobs of a task into batches, and calls the function once for each batch.
 
-Every job stays an attempt of its own: it is assigned, reported, retried and lost like any other, so
-no failure loses or doubles one. While it waits for company it takes no slot; a call takes one.
+Each job remains its own attempt, which is assigned, reported and retried like any other. A job
+takes no slot while it waits for its batch. The call takes one slot.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from .async_function import AsyncFunction
 from .base import Executor, Tools
 from .thread_function import ThreadFunction
 
-GATHERED_MAX = 10_000  # jobs of a task that wait here; then the group that waits longest runs
+GATHERED_MAX = 10_000  # If more jobs of a task are waiting, the oldest batch starts.
 
 
 class _Member(msgspec.Struct, eq=False):
     job_number: int
     item: Any
     result: asyncio.Future[Any]
-    slot_seconds: float = 0.0  # its part of the call's
+    slot_seconds: float = 0.0  # its share of the call's time
 
 
 class _Group(msgspec.Struct, eq=False):
-    """Jobs that go together. `variables` are those of the first: what the call logs is kept with
-    it."""
+    """One batch. The call has the context `variables` of the first job, and logs to that job's
+    log."""
 
     variables: contextvars.Context
     members: dict[_Member, None] = {}
     timer: asyncio.TimerHandle | None = None
     call: asyncio.Task[None] | None = None
-    last: _Member | None = None  # who stops the call, as nobody is left
+    last: _Member | None = None  # the last job to be stopped, which cancels the call
 
 
 class Batched(Executor):
-    """A task with a `batch`."""
+    """The executor of a task with a `batch` option."""
 
     def __init__(self, task: Task[Any], tools: Tools) -> None:
         assert task.batch is not None
@@ -52,7 +52,7 @@ class Batched(Executor):
         self._bind, self._parameter = signature.bind, signature.names[0]
         kind = AsyncFunction if task.kind == "async" else ThreadFunction
         self._function: Callable[[dict[str, Any]], Awaitable[Any]] = kind(task, tools).call
-        self._groups: dict[object, _Group] = {}  # that still take jobs, the oldest first
+        self._groups: dict[object, _Group] = {}  # open batches, the oldest first
         self._gathered = 0
         self.staying: set[int] = set()
         self._calls = asyncio.Semaphore(tools.slots)
@@ -60,14 +60,14 @@ class Batched(Executor):
         tools.on_leaving.append(self._begin_all)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
-        """Decodes the payload; the awaitable ends when the call has, in which this job is."""
+        """Decodes the payload, and returns an awaitable that ends with the job's batch."""
         item = self._bind(payload).get(self._parameter)
         try:
             key = self._batch.key_of(item)
             hash(key)
         except (AttributeError, KeyError, TypeError) as error:
             raise PayloadInvalid(
-                f"it has no key for its batch: {type(error).__name__}: {error}"
+                f"the job has no key for its batch: {type(error).__name__}: {error}"
             ) from error
         return self._wait(key, item, get_context)
 
@@ -97,8 +97,8 @@ class Batched(Executor):
             self._tools.slotless(context.key, took - member.slot_seconds, took)
 
     async def _leave(self, key: object, group: _Group, member: _Member) -> None:
-        """A call goes on for the others, and is stopped when nobody is left. Until it has ended
-        the job holds what it has: the function still works on its item."""
+        """Removes a stopped job from its batch. A running call is cancelled when no job is left.
+        The job does not end before the call does, because the function still uses its item."""
         group.members.pop(member, None)
         if group.call is None:
             self._gathered -= 1
@@ -128,7 +128,7 @@ class Batched(Executor):
             self._begin(key, group)
 
     def _begin(self, key: object, group: _Group) -> None:
-        """No more jobs join it; the function is called as soon as a slot is free."""
+        """Closes the batch. The function is called as soon as a slot is free."""
         if self._groups.get(key) is not group:
             return
         del self._groups[key]
@@ -140,7 +140,7 @@ class Batched(Executor):
         group.call = loop.create_task(self._call(group), context=group.variables)
 
     async def _call(self, group: _Group) -> None:
-        """Tells each job how it ended."""
+        """Calls the function, and delivers a result or an error to each job."""
         members: Sequence[_Member] = []
         try:
             async with self._calls:
@@ -148,7 +148,8 @@ class Batched(Executor):
                 if members:
                     self._hand_out(members, await self._timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
-            if isinstance(error, asyncio.CancelledError | StopIteration):  # no future takes them
+            # A future cannot deliver these.
+            if isinstance(error, asyncio.CancelledError | StopIteration):
                 error = RuntimeError(f"the batch ended with {type(error).__name__}")
             for member in members or group.members:
                 if not member.result.done():
@@ -157,7 +158,7 @@ class Batched(Executor):
             self._tools.lend(1)
 
     async def _timed(self, members: Sequence[_Member]) -> Sequence[Any]:
-        """They share the time of one slot."""
+        """Runs the batch, and divides its duration among its jobs."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
@@ -167,7 +168,7 @@ class Batched(Executor):
                 member.slot_seconds = (loop.time() - began) / len(members)
 
     async def _run(self, members: Sequence[_Member]) -> Sequence[Any]:
-        """A result for each."""
+        """Calls the function, and returns one result for each job."""
         latest = self._batch.coalesce == "latest"
         given = members[-1:] if latest else members
         results = await self._function({self._parameter: [member.item for member in given]})

@@ -1,8 +1,7 @@
-"""The built-in task `command`: a shell line or program in its own process group.
+"""The built-in task `command`, which runs a shell line or a program in its own process group.
 
-Whatever way the job ends, nothing of its group is left behind. The command runs with the rights of
-the worker, within the limits that this one sets. A child that opens a session of its own leaves the
-group and is not followed.
+The whole group is killed when the job ends. The command has the worker's privileges, within the
+worker's limits. A child that starts its own session leaves the group and is not tracked.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ PASSED_ON = ("PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "USER", "LOGNAME"
 
 
 class CommandFailed(Exception):
-    """The command ended with another exit code than 0."""
+    """The command ended with a non-zero exit code."""
 
 
 class CommandPayload(msgspec.Struct, forbid_unknown_fields=True):
@@ -41,20 +40,20 @@ class CommandPayload(msgspec.Struct, forbid_unknown_fields=True):
     env: dict[str, str] = {}
     cwd: str | None = None
     stdin: str | None = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # the preceding job, which the cluster adds for a follow-up
 
 
 _decoder = msgspec.json.Decoder(CommandPayload)
 
 
 class _Tail:
-    """The last bytes of one stream; its lines also go to the job's log."""
+    """Keeps the last bytes of stdout or stderr, and copies the lines to the job's log."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._kept = bytearray()
         self._total = 0
-        self._line = bytearray()  # begun, but not ended yet
+        self._line = bytearray()  # the unfinished line
 
     def add(self, chunk: bytes) -> None:
         self._total += len(chunk)
@@ -82,45 +81,48 @@ class _Tail:
 
 
 class Command(Executor):
-    """Runs commands; remembers live process groups in the tools, for an abort."""
+    """The executor of the `command` task. It registers each process group with `Tools`."""
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
-        self._lives: set[asyncio.Task[dict[str, Any]]] = set()
+        self._supervisors: set[asyncio.Task[dict[str, Any]]] = set()
 
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
-        """Output: {"exit_code": 0, "stdout": tail, "stderr": tail}; CommandFailed otherwise."""
+        """Runs the command. Returns its `exit_code` and the tails of `stdout` and `stderr`, or
+        raises CommandFailed."""
         asked: CommandPayload = read_payload(payload, _decoder, "command")
         stop = asyncio.Event()
-        # The process lives in a task of its own that nobody cancels: a second cancellation while
-        # the group is being ended must not leave it behind.
-        life = asyncio.get_running_loop().create_task(self._live(asked, get_context(), stop))
-        self._lives.add(life)
-        life.add_done_callback(self._ended)
+        # A separate task, which is never cancelled, supervises the process. A second cancellation
+        # could otherwise leave the group running.
+        supervisor = asyncio.get_running_loop().create_task(
+            self._supervise(asked, get_context(), stop)
+        )
+        self._supervisors.add(supervisor)
+        supervisor.add_done_callback(self._ended)
         try:
-            await asyncio.wait((life,))  # `shield` logs errors that come after a cancellation
-            return life.result()
+            await asyncio.wait((supervisor,))  # `shield` logs errors that come after a cancellation
+            return supervisor.result()
         except asyncio.CancelledError:
             stop.set()
-            await asyncio.wait((life,))
+            await asyncio.wait((supervisor,))
             raise
 
-    def _ended(self, life: asyncio.Task[dict[str, Any]]) -> None:
-        self._lives.discard(life)
-        if not life.cancelled():
-            life.exception()  # after a stop nobody asks for it
+    def _ended(self, supervisor: asyncio.Task[dict[str, Any]]) -> None:
+        self._supervisors.discard(supervisor)
+        if not supervisor.cancelled():
+            supervisor.exception()  # After a stop, nothing else retrieves it.
 
-    async def _live(
+    async def _supervise(
         self, asked: CommandPayload, context: Context, stop: asyncio.Event
     ) -> dict[str, Any]:
         out, err = _Tail(context), _Tail(context)
         process = _spawn(asked, context, out, err, self._tools)
         self._tools.begun(process.group)
         loop = asyncio.get_running_loop()
-        ended, told = loop.create_task(process.exited()), loop.create_task(stop.wait())
-        await asyncio.wait((ended, told), return_when=asyncio.FIRST_COMPLETED)
+        ended, stopped = loop.create_task(process.exited()), loop.create_task(stop.wait())
+        await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
         ended.cancel()
-        told.cancel()
+        stopped.cancel()
         exit_code = await process.end()  # also after a normal end: children may be left
         self._tools.ended(process.group)
         if self._tools.measures:
@@ -168,7 +170,7 @@ def _spawn(
 
 @functools.cache
 def _account() -> dict[str, str]:
-    """What a login sets. A service of the system need not have it, but commands count on it."""
+    """Returns the login variables, which commands expect but a system service may lack."""
     try:
         import pwd
 
@@ -179,7 +181,7 @@ def _account() -> dict[str, str]:
 
 
 def _confining(limits: dict[str, int]) -> list[str]:
-    """What stands before a command, so that it has its limits from its first step on."""
+    """Returns the command prefix that applies the limits before the command starts."""
     if not limits:
         return []
     program = str(Path(confinement.__file__))
@@ -187,18 +189,18 @@ def _confining(limits: dict[str, int]) -> list[str]:
 
 
 def require_limits(limits: JobLimits, sandbox: bool) -> None:
-    """Tries them. Raises ValueError if this system cannot do it."""
+    """Tests the limits with a trial command. Raises ValueError if this system cannot apply them."""
     trial = _confining(confinement_of(limits, sandbox))
     if not trial:
         return
     ended = subprocess.run([*trial, "true"], capture_output=True, text=True, check=False)
     if ended.returncode:
-        why = ended.stderr.strip().rpartition("\n")[2] or "nothing can run within them"
+        why = ended.stderr.strip().rpartition("\n")[2] or "no command can start within these limits"
         raise ValueError(f"this system cannot limit jobs as asked: {why}")
 
 
 def kill_groups(groups: set[int]) -> None:
-    """SIGKILL for every group, for a worker that aborts."""
+    """Sends SIGKILL to each process group."""
     for group in groups:
         signal_group(group, signal.SIGKILL)
 

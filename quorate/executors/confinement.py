@@ -1,7 +1,7 @@
-"""What a process may use: memory, CPU time, files, network, disk.
+"""Limits the memory, CPU time, files, network and disk writes of a process.
 
-Standard library only, and nothing of this package: for a command it runs as a program of its own,
-which confines itself and then becomes the command.
+For a command, this file runs as a script that confines itself and then executes the command. So it
+may import only the standard library.
 """
 
 from __future__ import annotations
@@ -21,15 +21,19 @@ NO_NEW_PRIVILEGES = 38  # of prctl(2)
 CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
 RULE_PATH, ASK_VERSION = 1, 1
 WRITE_FILE, REFER, TRUNCATE = 1 << 1, 1 << 13, 1 << 14
-WRITES = WRITE_FILE | sum(1 << bit for bit in range(4, 13))  # remove and make, of all kinds
-# Versions of Landlock. Without REFER nothing moves from one folder to another, allowed ones too.
+# removing and creating any kind of file
+WRITES = WRITE_FILE | sum(1 << bit for bit in range(4, 13))
+# Landlock versions. Without REFER, no file can move between folders, even allowed ones.
 REFERS_SINCE, TRUNCATES_SINCE = 2, 3
 SANDBOX = ("no_network", "read_only")
 
 
 def confine(limits: dict[str, int]) -> None:
-    """This process and all that it starts. Keys: `memory_bytes`, `open_files`, `file_bytes`,
-    `cpu_seconds`, and 1 for `no_network` and `read_only`. OSError for what cannot be."""
+    """Confines this process and its children. Raises OSError if a limit cannot be applied.
+
+    The keys are `memory_bytes`, `open_files`, `file_bytes` and `cpu_seconds`, and the flags
+    `no_network` and `read_only`.
+    """
     if limits.get("no_network"):
         _leave_network()
     if limits.get("read_only"):
@@ -46,13 +50,14 @@ def confine(limits: dict[str, int]) -> None:
 
 
 def limit_cpu(seconds: int) -> None:
-    """From now on; then it gets SIGXCPU. A process that runs several jobs says it before each."""
+    """Allows `seconds` more CPU time, after which SIGXCPU is sent. A pool process calls it per
+    job."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     _limit(resource.RLIMIT_CPU, int(used.ru_utime + used.ru_stime) + seconds, None)
 
 
 def _limit(kind: int, soft: int, hard: int | None) -> None:
-    """Never above what was allowed before."""
+    """Sets a resource limit, but never above the existing hard limit."""
     _, most = resource.getrlimit(kind)
     if most != resource.RLIM_INFINITY:
         soft = min(soft, most)
@@ -68,7 +73,8 @@ def _call(what: str, result: int) -> int:
 
 
 def _leave_network() -> None:
-    """Into a network of its own, that leads nowhere. Whoever is not root needs a user namespace."""
+    """Moves the process to an empty network namespace. Without root, that needs a user
+    namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(NEW_NETWORK) == 0:
         return
@@ -87,7 +93,7 @@ def _leave_network() -> None:
 
 
 def _write_nowhere() -> None:
-    """But in the folder for temporary files and to devices."""
+    """Forbids writing, except to the temporary folder and to devices."""
     libc = ctypes.CDLL(None, use_errno=True)
     version = _call("no Landlock", libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION))
     writes = WRITES | (REFER if version >= REFERS_SINCE else 0)
@@ -105,7 +111,7 @@ def _write_nowhere() -> None:
 
 
 def main() -> None:
-    """Arguments: the limits as JSON, then a program and its arguments."""
+    """Applies the limits in the first argument (JSON), and executes the remaining arguments."""
     try:
         confine(json.loads(sys.argv[1]))
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them

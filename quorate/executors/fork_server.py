@@ -75,8 +75,8 @@ class ForkServer:
         self._requests.setblocking(False)
 
     async def fork(self, link: socket.socket) -> Forked | None:
-        """A new process that serves `link` and leads its own session. None if the server cannot
-        provide one; the caller then starts a new interpreter."""
+        """Forks a process that serves `link` and leads its own session. Returns None if the server
+        cannot; the caller then starts a new interpreter."""
         if self._is_lost:
             return None
         own, theirs = socket.socketpair()
@@ -110,7 +110,7 @@ class _Server:
         self._handlers = {number: signal.getsignal(number) for number in (*IGNORED, signal.SIGCHLD)}
 
     def run(self) -> None:
-        """Returns when the worker has ended."""
+        """Forks and reaps processes until the worker has ended."""
         os.setsid()
         nothing = os.open(os.devnull, os.O_RDONLY)
         if nothing != 0:
@@ -170,7 +170,7 @@ class _Server:
 
 
 def _exit_after(work: Callable[[], None]) -> NoReturn:
-    """A forked process must never return into the code of its parent."""
+    """Runs `work` and exits, because a forked process must never return into its parent's code."""
     code = 1
     try:
         work()

@@ -1,6 +1,7 @@
-"""The built-in task `http`: one HTTP request, judged by its status.
+"""The built-in task `http`, which sends one request and succeeds or fails by its status.
 
-Carries the fence of the attempt in headers, so that a receiver can refuse repetitions.
+Headers carry the job id, the attempt and an idempotency key, so that the receiver can detect
+duplicates.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from ..wire.parsing.retry_after import retry_after_seconds
 from ..wire.parsing.secret_addresses import filled_url
 from .base import Executor, Tools, read_payload
 
-BODY_BYTES_MAX = 60 * 1024  # of the answer, as JSON in the output; the cluster takes 64 KiB
+BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The cluster takes 64 KiB.
 
 
-# 4xx that speak of the moment, not of the request.
+# The 4xx statuses that are transient, and therefore retried.
 PASSING = {
     408: "request timeout, RFC 9110 15.5.9",
     409: "a request with this Idempotency-Key is under way, draft-ietf-httpapi-idempotency-key",
@@ -39,14 +40,14 @@ PASSING = {
 }
 
 _TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)  # of RFC 9110, for names and methods
-# The client counts the body by itself; what reads answers knows these encodings alone. Others come
-# along when the headers of a browser are copied.
+# The client computes the framing headers itself, and decodes only these encodings. Other values
+# appear when people copy a browser's headers.
 _COUNTED = ("content-length", "transfer-encoding")
 _ENCODINGS = frozenset(["gzip", "deflate", "identity"])
 
 
 class HttpFailed(Exception):
-    """The answer (or its absence) may be different next time; the server may have said when."""
+    """The request failed, but a retry may succeed. The server may have sent Retry-After."""
 
     def __init__(self, text: str, retry_after_seconds: float | None = None) -> None:
         super().__init__(text)
@@ -54,11 +55,12 @@ class HttpFailed(Exception):
 
 
 class HttpRefused(NonRetryable):
-    """The answer says that the request itself is wrong."""
+    """The request failed in a way that a retry cannot fix."""
 
 
 class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """The request; `json` or `body`, not both. `expect_status` defaults to any 2xx."""
+    """The request to send, with at most one of `json` and `body`. `expect_status` defaults to
+    2xx."""
 
     url: str
     method: str = "GET"
@@ -66,16 +68,16 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
     json: Any = msgspec.UNSET
     body: str | None = None
     expect_status: int | list[int] | None = None
-    job: Any = None  # of the job that it follows, which the cluster adds
+    job: Any = None  # the preceding job, which the cluster adds for a follow-up
 
     def __post_init__(self) -> None:
         if not self.url.lower().startswith(("http://", "https://")):
             raise ValueError("url must start with http:// or https://")
         if not _TOKEN.fullmatch(self.method):
-            raise ValueError(f"{self.method!r} is no method: write one like POST")
+            raise ValueError(f"{self.method!r} is not an HTTP method: write one like POST")
         for name in self.headers:
             if not _TOKEN.fullmatch(name):
-                raise ValueError(f"{name!r} is no name of a header: write one like Accept")
+                raise ValueError(f"{name!r} is not a valid header name: write one like Accept")
         if self.body is not None and self.json is not msgspec.UNSET:
             raise ValueError("give json or body, not both")
 
@@ -92,14 +94,14 @@ _decoder = msgspec.json.Decoder(HttpPayload)
 
 
 class Http(Executor):
-    """Sends requests through the worker's one door for them."""
+    """The executor of the `http` task. It uses the worker's client, which restricts addresses."""
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
 
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
-        """Output: {"status": 200, "body": JSON value or text}; of a long body its beginning, and
-        "truncated": true."""
+        """Sends the request, and returns {"status": 200, "body": JSON or text}. A long body is cut,
+        and marked with "truncated": true."""
         asked: HttpPayload = read_payload(payload, _decoder, "http")
         context = get_context()
         stored = payload
@@ -132,12 +134,14 @@ class Http(Executor):
         except NotAnswered as error:
             text = masked(f"{method} {asked.url}: {error}")
             if isinstance(error, NotReadable) and method in ("POST", "PATCH"):
-                raise HttpRefused(f"{text}; not sent again, as its receiver has got it") from error
+                raise HttpRefused(
+                    f"{text}; not sent again, because the server has already received the request"
+                ) from error
             raise HttpFailed(text) from error
         context.log(f"{asked.method} {masked(asked.url)} -> {answer.status}")
         if not asked.expects(answer.status):
             _refuse(asked, answer)
-        return {"status": answer.status, **_shown(answer)}
+        return {"status": answer.status, **_body_fields(answer)}
 
 
 class _Address(msgspec.Struct):
@@ -145,7 +149,7 @@ class _Address(msgspec.Struct):
 
 
 def _address(payload: FilledPayload, filled: str) -> str:
-    """With each secret in its place, whatever characters it has."""
+    """Returns the URL with its secrets filled in, each escaped for its position."""
     if not payload.by_name:
         return filled
     stored = bytes(msgspec.json.decode(payload.stored, type=_Address).url)
@@ -159,8 +163,8 @@ def _address(payload: FilledPayload, filled: str) -> str:
 
 
 def _sent(headers: dict[str, str]) -> dict[str, str]:
-    """Those that the request takes from its payload. Blanks and line breaks around a value are no
-    part of it: secrets often end with one."""
+    """Returns the payload's headers that are sent. Values are stripped, because secrets often end
+    with a line break."""
     return {
         name: value.strip()
         for name, value in headers.items()
@@ -174,8 +178,8 @@ def _is_read(encodings: str) -> bool:
 
 
 def _request_key(job_id: str, payload: bytes) -> str:
-    """The same for all attempts: a worker may die after the receiver has acted. Another cluster's
-    job of the same number has another one, unless it sends the same request."""
+    """Returns the Idempotency-Key, which is the same in all attempts. The payload's hash separates
+    jobs of different clusters that have the same id."""
     return f"{job_id}-{blake2b(payload, digest_size=8).hexdigest()}"
 
 
@@ -187,20 +191,21 @@ def _refuse(asked: HttpPayload, answer: Answer) -> None:
     raise HttpFailed(text, retry_after_seconds(answer.headers.get("Retry-After")))
 
 
-def _shown(answer: Answer) -> dict[str, Any]:
+def _body_fields(answer: Answer) -> dict[str, Any]:
     text = _text(answer)
     value = _value(text, answer.content_type)
     if not answer.is_cut and len(msgspec.json.encode(value)) <= BODY_BYTES_MAX:
         return {"body": value}
-    while (size := len(msgspec.json.encode(text))) > BODY_BYTES_MAX:  # quotes and such take more
+    # Escapes make the JSON longer.
+    while (size := len(msgspec.json.encode(text))) > BODY_BYTES_MAX:
         text = text[: len(text) * BODY_BYTES_MAX // size]
     return {"body": text, "truncated": True}
 
 
 def _text(answer: Answer) -> str:
-    """In the encoding that the answer names, if it is one that is used."""
+    """Decodes the body with the response's charset, or with UTF-8 if that is unusable."""
     charset = answer.charset.lower()
-    if charset != "punycode":  # Python's own, and it takes seconds
+    if charset != "punycode":  # a Python codec that can take seconds
         with suppress(LookupError, UnicodeError):
             return safe(answer.body.decode(charset, "replace").removeprefix("\ufeff"))
     return answer.body.decode(errors="replace")
@@ -208,9 +213,9 @@ def _text(answer: Answer) -> str:
 
 def _value(text: str, kind: str) -> Any:
     is_json = kind == "application/json" or kind.endswith("+json")
-    if is_json and not is_too_deep(f"[{text}]".encode()):  # the output is one level around it
+    if is_json and not is_too_deep(f"[{text}]".encode()):  # The output adds one level of nesting.
         try:
             return msgspec.json.decode(text)
         except msgspec.DecodeError:
-            pass  # not what it says it is; keep the text
+            pass  # It is not valid JSON, so keep the text.
     return text

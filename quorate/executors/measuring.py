@@ -1,7 +1,6 @@
-"""What jobs use: the CPU time of their steps on the event loop, of their thread, or of their
-process.
+"""Measures the CPU time of jobs on the event loop, in threads and in processes.
 
-Memory belongs to a process, so it is told only of jobs that have one for themselves.
+Memory is measured only for jobs that have their own process.
 """
 
 from __future__ import annotations
@@ -16,24 +15,24 @@ from typing import Any, Self
 from ..application.context import CURRENT
 
 KIB = 1024
-# Telling a measure takes worker and cluster longer than a job that does next to nothing.
-TOLD_NS_MIN = 100_000
+# Less CPU time is not reported, because the report would cost more than the job.
+REPORTED_NS_MIN = 100_000
 SHORT_NS = 50_000
 
 
 class ProcessMeter:
-    """Of the process that makes it, which runs one job at a time."""
+    """Measures the current process, which runs one job at a time, from the meter's creation on."""
 
     def __init__(self) -> None:
         self._knows_peak = False
         with suppress(OSError):  # no Linux, or a sandbox
-            Path("/proc/self/clear_refs").write_text("5")  # the peak is what it holds now
+            Path("/proc/self/clear_refs").write_text("5")  # resets the peak to the current size
             self._knows_peak = True
         self._began_us = _cpu_us()
 
     def read(self) -> tuple[int, int]:
-        """Microseconds of CPU time, also of programs that have ended meanwhile, and the most memory
-        in bytes; 0: not known."""
+        """Returns the CPU microseconds, including finished children, and the peak bytes (0 if
+        unknown)."""
         return _cpu_us() - self._began_us, _peak_bytes() if self._knows_peak else 0
 
 
@@ -55,14 +54,14 @@ def _peak_bytes() -> int:
 
 
 def peak_of_child(most_kib: int) -> int:
-    """In bytes, of what `wait4` says; 0: not known. A child begins with the peak of whoever started
-    it, so only a higher one is its own."""
+    """Returns a child's peak memory in bytes, from the value of `wait4`, or 0 if it is unknown. A
+    child inherits its parent's peak, so only a higher value is its own."""
     own = _peak_bytes()
     return most_kib * KIB if 0 < own < most_kib * KIB else 0
 
 
 def in_thread(function: Callable[[], Any]) -> Any:
-    """Calls a function in the thread that a job has, and tells what it used there."""
+    """Calls a function in the job's thread, and reports the CPU time that it used."""
     began_ns = time.thread_time_ns()
     try:
         return function()
@@ -71,8 +70,8 @@ def in_thread(function: Callable[[], Any]) -> Any:
 
 
 class LoopMeter:
-    """Of one event loop. Reading a thread's CPU time is a call of the system, which takes longer
-    than a short job, so for SHORT_NS after a reading it is taken to go as the wall clock does."""
+    """Estimates CPU time on one event loop. Reading it is a system call that costs more than a
+    short job, so for SHORT_NS after a reading the wall clock is used instead."""
 
     __slots__ = ("ahead_ns", "fresh_until_ns")
 
@@ -80,22 +79,22 @@ class LoopMeter:
         self.fresh_until_ns = self.ahead_ns = 0
 
     def read(self, now_ns: int) -> None:
-        """Notes how far the wall clock, which shows that time, is ahead of the CPU time."""
+        """Records how far the wall clock, at `now_ns`, is ahead of the thread's CPU time."""
         self.ahead_ns, self.fresh_until_ns = now_ns - time.thread_time_ns(), now_ns + SHORT_NS
 
     def around(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-        """The same function, measured."""
+        """Wraps an async function so that its CPU time is reported."""
         return lambda *args, **kwargs: OnLoop(function(*args, **kwargs), self)
 
 
 class OnLoop(Generator[Any, Any, Any]):
-    """Awaits something of a job, and tells the CPU time of its steps. Others have the loop between
-    them, and so have tasks that it starts."""
+    """Wraps a job's awaitable, and reports the CPU time spent in it. Tasks that it starts are not
+    counted."""
 
     __slots__ = ("_meter", "_ns", "cr_await")
 
     def __init__(self, work: Awaitable[Any], meter: LoopMeter) -> None:
-        # Named as that of a coroutine, for those who look where a task waits.
+        # It has a coroutine's attribute name, for code that inspects where a task waits.
         self.cr_await: Any = work if hasattr(work, "send") else work.__await__()
         self._meter = meter
         self._ns = 0
@@ -120,7 +119,7 @@ class OnLoop(Generator[Any, Any, Any]):
                 took_ns = max(took_ns - (meter.ahead_ns - ahead_ns), 0)
             self._ns += took_ns
             del error  # Its traceback has this frame.
-            if has_ended and self._ns >= TOLD_NS_MIN:
+            if has_ended and self._ns >= REPORTED_NS_MIN:
                 CURRENT.get()().has_used(self._ns // 1000, 0)
 
     __next__ = send

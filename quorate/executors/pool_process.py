@@ -1,4 +1,4 @@
-"""One process of the pool, as the worker sees it: started, spoken to, ended."""
+"""The worker's handle on one pool process, which starts it, exchanges messages and ends it."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 START_SECONDS = 60.0
 KILL_HINTS = {
     signal.SIGKILL: ", perhaps because the machine had no memory left",
-    signal.SIGXCPU: ": it used more CPU time than it may",
-    signal.SIGXFSZ: ": it wrote a larger file than it may",
+    signal.SIGXCPU: ": it used more CPU time than its limit allows",
+    signal.SIGXFSZ: ": it wrote a larger file than its limit allows",
 }
 PROGRAM = "from quorate.executors.process_child import main; main()"
 
 
 class ProcessGone(Exception):
-    """The process has ended in the middle of a job; the text says how."""
+    """A pool process has exited or could not start. The message says how."""
 
 
 class PoolProcess:
@@ -46,7 +46,7 @@ class PoolProcess:
         self._writer: asyncio.StreamWriter | None = None
 
     async def start(self, modules: list[str]) -> None:
-        """Returns once it has imported the tasks. Raises ProcessGone."""
+        """Starts the process, and waits until it has imported the tasks. Raises ProcessGone."""
         own, other = socket.socketpair()
         try:
             with other:
@@ -76,7 +76,7 @@ class PoolProcess:
 
     @property
     def group(self) -> int:
-        """Of all that it has started; 0 before it has begun."""
+        """The id of its process group, or 0 before it has started."""
         return 0 if self._process is None else self._process.pid
 
     def _spawn(self, number: int) -> subprocess.Popen[bytes]:
@@ -91,12 +91,12 @@ class PoolProcess:
         )
 
     def send(self, message: wire.ToProcess) -> None:
-        """Without waiting: a process that is gone shows when it is read from."""
+        """Sends a message without waiting. If the process is gone, the next `read` reports that."""
         if self._writer is not None:
             self._writer.write(wire.framed(message))
 
     async def read(self) -> wire.ToWorker:
-        """Raises ProcessGone."""
+        """Reads the next message. Raises ProcessGone if the process has exited."""
         assert self._reader is not None
         try:
             head = await self._reader.readexactly(wire.LENGTH.size)
@@ -116,7 +116,7 @@ class PoolProcess:
         return "its process ended" + ("" if code is None else f" with exit code {code}")
 
     def memory_bytes(self) -> int:
-        """What it has in memory, without what it shares; 0 where the system does not tell."""
+        """Returns the process's resident memory without shared pages, or 0 if it is unknown."""
         if self._process is None:
             return 0
         try:
@@ -126,8 +126,8 @@ class PoolProcess:
         return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE")
 
     async def end(self, seconds: float = 0.05) -> None:
-        """With everything that it has started; its group is gone when this returns. One that waits
-        for a job sees the end of its socket, and has `seconds` to end by itself."""
+        """Ends the process and its whole group. It first closes the socket, and gives the process
+        `seconds` to exit by itself."""
         process = self._process
         if process is None:
             return

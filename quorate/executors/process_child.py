@@ -1,4 +1,4 @@
-"""A process of the pool: imports the tasks once, then runs one job after the other."""
+"""The program of a pool process, which imports the tasks once and then runs one job at a time."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ SANDBOXED = " (in the sandbox: without network, and writing temporary files only
 
 
 class Port:
-    """What a Context needs here: everything goes to the worker."""
+    """The `Port` of contexts in a pool process. It forwards everything to the worker."""
 
     def __init__(self, link: socket.socket) -> None:
         self.worker_id = self.trace_seed = ""
         self.trace_below = 0
         self.shutdown_requested = False
-        self.non_retryable: tuple[type[BaseException], ...] = ()  # as the task says it
+        self.non_retryable: tuple[type[BaseException], ...] = ()  # of the running task
         self.repeats: Collection[str] = ()
         self.store: PipeStore | None = None  # of the job that runs, if it has steps
         self._link = link
@@ -84,7 +84,8 @@ class Port:
         self.send(wire.Checkpoint(state))
 
     def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
-        """Waits when the worker does not read, as it does while there is no room."""
+        """Sends a stream chunk. This blocks when the worker stops reading because its buffer is
+        full."""
         self.send(wire.Piece(text, step))
         return DONE
 
@@ -114,14 +115,15 @@ class Port:
             store.hear(message)
 
     def leave(self, context: Context, tasks: list[asyncio.Task[Any]]) -> None:
-        """The function waits without this process from now on."""
+        """Tells the worker that the function is suspended, and cancels its tasks."""
         self.send(wire.Left())
         for task in tasks:
             task.cancel()
 
 
 class ProcessContext(SyncContext):
-    """The worker keeps the log, and the function has a thread that no event loop waits for."""
+    """The context in a pool process. The worker keeps the log, and the main thread runs the
+    function."""
 
     __slots__ = ()
 
@@ -135,21 +137,21 @@ class ProcessContext(SyncContext):
 
 
 class Process:
-    """Runs in the main thread, as functions expect; another one listens meanwhile."""
+    """Runs jobs in the main thread, as functions expect, while another thread reads messages."""
 
     def __init__(self, link: socket.socket) -> None:
         self._link = link
         self._port = Port(link)
         self._jobs: queue.SimpleQueue[wire.Run | None] = queue.SimpleQueue()
         self._context: Context | None = None
-        self._measures = False  # what jobs use
-        self._cpu_seconds = 0  # that each job may use
+        self._measures = False  # whether to measure the resource usage of jobs
+        self._cpu_seconds = 0  # the CPU limit of each job
         self._functions: dict[str, Callable[..., Any]] = {}
-        self._mask = Mask()  # of all secrets that jobs here were given
+        self._mask = Mask()  # hides all secrets that this process has received
         hide_in_records(self._mask)
 
     def serve(self) -> None:
-        """Until the worker closes the socket, or is gone."""
+        """Imports the tasks, and runs jobs until the socket is closed."""
         begin = self._read()
         if not isinstance(begin, wire.Begin):
             return
@@ -157,7 +159,7 @@ class Process:
         self._cpu_seconds = begin.limits.get("cpu_seconds", 0)
         sandbox = {name: begin.limits.pop(name, 0) for name in SANDBOX}
         try:
-            confine(sandbox)  # first: threads that the user's modules start would not be held
+            confine(sandbox)  # This comes first, as it does not cover threads that exist already.
             modules = _import(begin)
             apps = {app: None for names in modules.values() for app in _apps(names)}
             for app in apps:
@@ -165,7 +167,7 @@ class Process:
                     app.use_nodes(begin.nodes)
                 app.hooks.start_process()
             confine(begin.limits)
-        except BaseException as error:  # whatever the user's module does when it is loaded
+        except BaseException as error:  # Importing a user's module may raise anything.
             text = f"{type(error).__name__}: {text_of(error)}{SANDBOXED * any(sandbox.values())}"
             self._port.send(wire.Ready(text))
             return
@@ -184,7 +186,7 @@ class Process:
         parts = bytearray()
         while len(parts) < count:
             part = b""
-            with suppress(ConnectionError):  # the worker has not read all of what was said
+            with suppress(ConnectionError):  # The worker closed the socket with unread data.
                 part = self._link.recv(count - len(parts))
             if not part:
                 return b""
@@ -196,7 +198,7 @@ class Process:
             if isinstance(message, wire.Run):
                 self._jobs.put(message)
             elif isinstance(message, wire.Stop) and self._context is not None:
-                if message.reason == "timeout":  # before it goes on
+                if message.reason == "timeout":  # Capture the stack before the function reacts.
                     self._port.send(wire.Where(safe(stack_of(threading.main_thread()))))
                 self._context.request_stop(message.reason)
             elif isinstance(message, wire.Told | wire.Look | wire.Leaving):
@@ -204,7 +206,7 @@ class Process:
         self._jobs.put(None)
 
     def _function(self, task: Task[Any]) -> Callable[..., Any]:
-        """With the hooks around it, which do not change any more."""
+        """Returns the task's function wrapped in its hooks, and caches it."""
         function = self._functions.get(task.name)
         if function is None:
             function = self._functions[task.name] = task.app.hooks.wrap(task)
@@ -240,7 +242,7 @@ class Process:
                 arguments[signature.context] = context
             try:
                 value = self._function(task)(**arguments)
-                if inspect.iscoroutine(value):  # of a decorator around an `async def`
+                if inspect.iscoroutine(value):  # A decorator has wrapped an `async def`.
                     value = asyncio.run(value)
             except BeginAgain as again:
                 finish_from_thread(context, again)
@@ -268,7 +270,7 @@ class Process:
 
 
 def _stop_alarm() -> None:
-    """Of a function that has failed before it could: it would ring in the next job."""
+    """Cancels an alarm that the function has left, which would fire during the next job."""
     if hasattr(signal, "setitimer"):
         signal.setitimer(signal.ITIMER_REAL, 0)
 
@@ -293,7 +295,7 @@ def _failed(error: BaseException, task: Task[Any], context: Context, mask: Mask)
 
 
 def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
-    """The names of each module with tasks."""
+    """Sets up logging and imports the task modules. Returns the namespace of each module."""
     sys.path[:] = begin.search_path
     print_any_text()
     keep_records()
@@ -313,7 +315,8 @@ def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
 
 
 def _run_main(path: str) -> Mapping[str, Any]:
-    """As multiprocessing does it: what stands behind `if __name__ == "__main__"` does not run."""
+    """Imports the main script as multiprocessing does, without its `if __name__ == "__main__"`
+    block."""
     module = ModuleType("__mp_main__")
     vars(module).update(runpy.run_path(path, run_name="__mp_main__"))
     sys.modules["__main__"] = sys.modules["__mp_main__"] = module
@@ -321,8 +324,8 @@ def _run_main(path: str) -> Mapping[str, Any]:
 
 
 def find(names: Mapping[str, Any], name: str) -> Task[Any] | None:
-    """The task of that name whose function is of the module with these names, at its top level or
-    in a class, a workflow or a loop: whatever was declared by importing it."""
+    """Finds the task with this name among those that importing a module has declared. `names` is
+    the module's namespace."""
     for app in _apps(names):
         task = app.tasks.get(name)
         if task is not None and task.function.__module__ == names["__name__"]:
@@ -331,7 +334,7 @@ def find(names: Mapping[str, Any], name: str) -> Task[Any] | None:
 
 
 def _apps(names: Mapping[str, Any]) -> dict[Scheduler, None]:
-    """The applications that a module knows, itself or by a task."""
+    """Returns the applications in a module's namespace, and those of the tasks in it."""
     tasks = (value.task if isinstance(value, Step) else value for value in names.values())
     found = (task.app if isinstance(task, Task) else task for task in tasks)
     apps = (scheduler_of(each, str(names.get("__name__"))) for each in [*found])
@@ -339,12 +342,12 @@ def _apps(names: Mapping[str, Any]) -> dict[Scheduler, None]:
 
 
 def serve(link: socket.socket) -> None:
-    """The work of a process that the fork server has made."""
+    """The entry point of a process that the fork server has forked."""
     Process(link).serve()
 
 
 def main() -> None:
-    """The only argument is the number of the socket."""
-    # The worker may be gone, or have enough of a job, while it is told something.
+    """The entry point of a new interpreter. Its only argument is the socket's descriptor."""
+    # The worker may exit, or give up on the job, while a message is being sent.
     with socket.socket(fileno=int(sys.argv[1])) as own_end, suppress(ConnectionError):
         Process(own_end).serve()

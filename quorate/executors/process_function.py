@@ -1,6 +1,7 @@
-"""Runs a plain function in a process of its own: it may crash, hang or compute as it likes.
+"""Runs a plain function in a pool process, where a crash, hang or long computation affects no other
+job.
 
-A stop first raises `ctx.cancelled` there; a function that goes on is killed with its process.
+A stop first sets `ctx.cancelled`. If the function continues, its process is killed.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from .process_steps import ProcessSteps
 
 
 class Stopped(ToldError):
-    """Tells where the function was when its time was up."""
+    """Carries the stack of a function at the time of its timeout."""
 
     def __init__(self, where: str) -> None:
         super().__init__(where)
@@ -35,7 +36,7 @@ class Stopped(ToldError):
 
 
 class RemoteError(ToldError):
-    """An exception of the function, as its process told it."""
+    """An exception that the function has raised in its process."""
 
     def __init__(self, failed: wire.Failed) -> None:
         super().__init__(failed.message)
@@ -47,11 +48,11 @@ class RemoteError(ToldError):
 
 
 class FinalRemoteError(RemoteError, NonRetryable):
-    """The same for one that no retry can mend."""
+    """A `RemoteError` after which the job is not retried."""
 
 
 class ProcessFunction(Executor):
-    """A plain function that is found by its module and name."""
+    """The executor of a task that runs in a pool process, which finds it by module and name."""
 
     is_plain = True
 
@@ -71,7 +72,7 @@ class ProcessFunction(Executor):
             tools.processes().first_modules.add(first)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
-        """The payload is read in the process."""
+        """Runs the job in a pool process, which also decodes the payload."""
         return self._run(payload, get_context())
 
     async def _run(self, payload: bytes, context: Context) -> Any:
@@ -129,7 +130,7 @@ class ProcessFunction(Executor):
                 context.origin,
             )
         )
-        told = asyncio.create_task(self._pass_on_stop(process, context))
+        stop_task = asyncio.create_task(self._pass_on_stop(process, context))
         steps = context.in_process = ProcessSteps(context, process)
         try:
             while True:
@@ -145,7 +146,7 @@ class ProcessFunction(Executor):
                 else:
                     await _report(message, context)
         finally:
-            told.cancel()
+            stop_task.cancel()
             steps.close()
 
     async def _pass_on_stop(self, process: PoolProcess, context: Context) -> None:
@@ -154,7 +155,7 @@ class ProcessFunction(Executor):
 
 
 async def _report(message: wire.ToWorker, context: Context) -> None:
-    """What the function says of itself."""
+    """Passes a report from the process on to the job's context."""
     if isinstance(message, wire.ProgressReport):
         context.progress(message.fraction, message.message)
     elif isinstance(message, wire.Line):

@@ -1,8 +1,8 @@
-"""One program in a session of its own, and the end of everything in it.
+"""Runs a program in its own session, and kills its whole process group at the end.
 
-Not asyncio's subprocess: its `wait` returns only when every copy of the pipes is closed, so a
-background child would keep a finished command running; and it reaps the leader before the group can
-be signalled without the risk of hitting a reused id.
+asyncio's subprocess is unsuitable. Its `wait` returns only when every copy of the pipes is closed,
+so a background child would keep a finished command running. It also reaps the leader early, after
+which a signal to the group could hit a reused id.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 TERM_SECONDS = 2.0  # between SIGTERM and SIGKILL
-POLL_SECONDS = 0.02  # nothing tells when the last process of a group is gone
+POLL_SECONDS = 0.02  # No event reports that a group is empty.
 DRAIN_SECONDS = 1.0  # for output that is still in the pipes after the group is gone
 READ_BYTES = 64 * 1024
 
@@ -24,12 +24,13 @@ Sink = Callable[[bytes], None]
 
 
 class ProcessGroup:
-    """A running program. `spawn`, then `exited` or `end`, then `close`."""
+    """A running program and its children. Call `spawn`, optionally `exited`, then `end` and
+    `close`."""
 
     def __init__(self, process: subprocess.Popen[bytes], sinks: Sequence[Sink]) -> None:
         self._process = process
-        self.cpu_us = 0  # of the program and what it has waited for, once it has ended
-        self.most_kib = 0  # of memory, that one of the same has held
+        self.cpu_us = 0  # of the program and its reaped children, once it has ended
+        self.most_kib = 0  # the peak memory of any of them
         self.group = process.pid  # the leader of a new session leads its group
         loop = asyncio.get_running_loop()
         self._exit = loop.create_task(self._wait_exit())
@@ -50,9 +51,10 @@ class ProcessGroup:
         stdin: str | None,
         sinks: tuple[Sink, Sink],
     ) -> ProcessGroup:
-        """Starts `argv`; its two outputs go to `sinks`. OSError or ValueError if it cannot.
+        """Starts `argv`, with stdout and stderr going to `sinks`. Raises OSError or ValueError.
 
-        Input goes through an unnamed file, so that a program which does not read cannot block us.
+        The input is a temporary file, so a program that does not read it cannot block the
+        worker.
         """
         with tempfile.TemporaryFile() as source:
             if stdin is not None:
@@ -74,7 +76,7 @@ class ProcessGroup:
         try:
             descriptor = os.pidfd_open(self._process.pid)
         except (AttributeError, OSError):  # no Linux, or an old one
-            while not self._exited_by_look():  # noqa: ASYNC110 - no event to wait for
+            while not self._has_exited():  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(POLL_SECONDS)
             return
         loop = asyncio.get_running_loop()
@@ -86,7 +88,7 @@ class ProcessGroup:
             loop.remove_reader(descriptor)
             os.close(descriptor)
 
-    def _exited_by_look(self) -> bool:
+    def _has_exited(self) -> bool:
         options = os.WEXITED | os.WNOHANG | os.WNOWAIT
         try:
             return os.waitid(os.P_PID, self._process.pid, options) is not None
@@ -98,11 +100,12 @@ class ProcessGroup:
         await asyncio.shield(self._exit)
 
     def _reap(self) -> int | None:
-        """Not by `Popen.wait`, which says 0 where a child is gone already."""
+        """Reaps the program and returns its exit code. `Popen.wait` would return 0 if it is already
+        reaped."""
         try:
             _, status, used = os.wait4(self._process.pid, 0)
         except ChildProcessError:
-            self._process.returncode = 0  # Popen shall not ask for it
+            self._process.returncode = 0  # so that Popen does not wait for it
             return None
         self.cpu_us = round((used.ru_utime + used.ru_stime) * 1e6)
         self.most_kib = used.ru_maxrss
@@ -110,11 +113,10 @@ class ProcessGroup:
         return self._process.returncode
 
     async def end(self) -> int | None:
-        """Ends every process of the group and gives the exit code of the program; None if other
-        code in this process has waited for it first, as `os.wait` does, or ignores SIGCHLD.
+        """Ends every process of the group with SIGTERM, and with SIGKILL after TERM_SECONDS.
 
-        SIGTERM first, SIGKILL after TERM_SECONDS. Processes that have opened a session of their
-        own are no longer in the group.
+        Returns the program's exit code, or None if other code has reaped it or ignores SIGCHLD.
+        Processes that have started their own session are no longer in the group.
         """
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
@@ -136,7 +138,8 @@ class ProcessGroup:
             await asyncio.sleep(POLL_SECONDS)
 
     async def close(self) -> None:
-        """Reads what is left in the pipes, not for ever: an escaped child may hold them open."""
+        """Drains and closes the pipes. The wait is limited, as an escaped child may hold them
+        open."""
         _, stuck = await asyncio.wait(self._pumps, timeout=DRAIN_SECONDS)
         for pump in stuck:
             pump.cancel()
@@ -148,7 +151,7 @@ class ProcessGroup:
 
 
 async def _pump(descriptor: int, sink: Sink) -> None:
-    """Hands over what comes out of a pipe until its last writer is gone."""
+    """Passes the data from a pipe to `sink` until the last writer has closed it."""
     loop = asyncio.get_running_loop()
     os.set_blocking(descriptor, False)
     readable = asyncio.Event()
@@ -167,7 +170,7 @@ async def _pump(descriptor: int, sink: Sink) -> None:
 
 
 def signal_group(group: int, number: int) -> bool:
-    """False when the group has no process left."""
+    """Signals a process group. Returns False if the group has no process left."""
     try:
         os.killpg(group, number)
     except ProcessLookupError:

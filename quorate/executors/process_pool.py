@@ -1,7 +1,7 @@
-"""Processes that wait for jobs, kept warm.
+"""The pool of processes that run plain functions.
 
-Each runs one job at a time, so what a job does to its process it does to itself alone. One that has
-ended, or has grown old or large, is replaced before the next job asks for it.
+Each process runs one job at a time, so a job can harm only its own process. A process that has
+exited, run too many jobs or grown too large is replaced ahead of the next job.
 """
 
 from __future__ import annotations
@@ -22,54 +22,54 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate.worker")
 
-RETIRE_SECONDS = 10.0  # for what the application does at the end of a process
-LEAVE_SECONDS = 1.5  # the same when the worker leaves
+RETIRE_SECONDS = 10.0  # for the `process_stop` hooks
+LEAVE_SECONDS = 1.5  # for those hooks during a shutdown
 
 
 class Recycling(msgspec.Struct, frozen=True):
-    """When a process is replaced although it works: what leaks is bounded. 0: never."""
+    """When a healthy pool process is replaced, to bound leaks. 0 means never."""
 
     jobs_max: int = 1000
-    memory_max_bytes: int = 0  # looked at after each job
+    memory_max_bytes: int = 0  # checked after each job
 
 
 class ProcessPool:
-    """As many processes as there are jobs at a time. After `warm`, so many always exist."""
+    """Starts processes on demand, up to the number of slots. `warm` sets a minimum."""
 
     def __init__(self, tools: Tools) -> None:
-        self.modules: set[str] = set()  # with tasks that run here
-        # Imported before those: what the worker was given. It may prepare what tasks need, and
-        # modules that import each other can be imported from one end only.
+        self.modules: set[str] = set()  # the modules of the tasks that run in the pool
+        # The application's module, which is imported first. It may prepare what tasks need, and
+        # circular imports may work in only one order.
         self.first_modules: set[str] = set()
         self._tools = tools
         self._warm = 0
         self._idle: deque[PoolProcess] = deque()
         self._all: set[PoolProcess] = set()
-        self._coming = 0  # processes that start for no job in particular
-        self._waiting = 0  # jobs that wait for one of these, or of all
+        self._coming = 0  # spare processes that are starting
+        self._waiting = 0  # jobs that wait for a process
         self._changed = asyncio.Event()
-        self.is_broken = False  # the last one that was to start could not
+        self.is_broken = False  # The last start of a process failed.
         self._is_leaving = False
         self._background: set[asyncio.Task[None]] = set()
 
     async def take(self) -> PoolProcess:
-        """One that waits, or a new one. Raises ProcessGone."""
+        """Returns an idle process, or starts one. Raises ProcessGone."""
         while not self._idle:
             if self._waiting >= self._coming and len(self._all) < max(self._tools.slots, 1):
                 return await self._start_for_job()
-            self._changed.clear()  # one is about to be ready, or free, as all are busy
+            self._changed.clear()  # Wait until one has started or becomes free.
             self._waiting += 1
             try:
                 await self._changed.wait()
             finally:
                 self._waiting -= 1
-        return self._idle.pop()  # the warmest
+        return self._idle.pop()  # the most recently used
 
     async def _start_for_job(self) -> PoolProcess:
-        """If that takes longer than the job may, the next attempt finds the process ready."""
+        """Starts a process for a job. If the job is stopped first, the process joins the pool."""
         starting = asyncio.ensure_future(self._start())
         try:
-            await asyncio.wait((starting,))  # `shield` logs errors that `_keep` tells as well
+            await asyncio.wait((starting,))  # `shield` would duplicate the error log of `_keep`.
             return starting.result()
         except asyncio.CancelledError:
             self._in_background(self._keep(starting))
@@ -80,7 +80,7 @@ class ProcessPool:
         try:
             self._put_back(await starting)
         except ProcessGone as error:
-            self._tell_broken(error)
+            self._log_broken(error)
         finally:
             self._coming -= 1
             self._changed.set()
@@ -100,15 +100,15 @@ class ProcessPool:
         return process
 
     async def warm(self, count: int) -> None:
-        """From now on so many are there, so that jobs need not wait for one to start."""
+        """Keeps `count` processes running from now on, so that jobs need not wait for a start."""
         self._warm = count
         await asyncio.gather(*(self._add() for _ in range(count - len(self._all))))
 
     async def _add(self) -> None:
         await self._keep(self._start())
 
-    def _tell_broken(self, error: ProcessGone) -> None:
-        """Each job will try it again, and fail."""
+    def _log_broken(self, error: ProcessGone) -> None:
+        """Logs once that processes cannot start. Each job will still try, and fail."""
         if not self._is_leaving and not self.is_broken:
             self.is_broken = True
             logger.error("no job can run here: %s", error)
@@ -118,7 +118,7 @@ class ProcessPool:
         self._changed.set()
 
     def give(self, process: PoolProcess) -> None:
-        """Its job has ended properly."""
+        """Returns a process to the pool after its job, or retires it."""
         process.jobs += 1
         if self._is_used_up(process):
             self._leave(process)
@@ -138,15 +138,15 @@ class ProcessPool:
         return size > limits.memory_max_bytes
 
     async def drop(self, process: PoolProcess) -> None:
-        """It is of no use any more. Its job has ended when this returns, whatever it did."""
+        """Kills the process and removes it from the pool. Its job has ended when this returns."""
         try:
             await process.end()
         finally:
             self._leave(process)
 
     def _leave(self, process: PoolProcess) -> None:
-        """Another one may start, and does if it is missed. One that could not even begin is not
-        replaced: the next would fail alike."""
+        """Removes the process, and replaces it if the pool is below its minimum. A process that
+        never became ready is not replaced, because the next one would fail too."""
         self._all.discard(process)
         self._changed.set()
         if process.is_ready and len(self._all) < self._warm and not self._is_leaving:
@@ -159,17 +159,17 @@ class ProcessPool:
 
     @property
     def idle_groups(self) -> set[int]:
-        """Process groups that run no job."""
+        """The process groups of the idle processes."""
         return {process.group for process in self._idle}
 
     def tell_leaving(self) -> None:
-        """The worker wants to stop."""
+        """Tells all processes that the worker is shutting down."""
         self._is_leaving = True
         for process in self._all:
             process.send(wire.Leaving())
 
     async def close(self) -> None:
-        """Those that wait may end by themselves."""
+        """Ends all processes. Idle ones get time to exit by themselves."""
         self._is_leaving = True
         idle = set(self._idle)
         self._idle.clear()

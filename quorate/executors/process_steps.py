@@ -1,6 +1,6 @@
-"""Steps of functions that have a process: the worker asks the cluster for them.
+"""Relays the steps of a durable function in a pool process through the worker.
 
-So they need no network of their own, and what several jobs say shares requests.
+The process thus needs no network, and the moves of several jobs share requests.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from .pool_process import PoolProcess
 
 T = TypeVar("T")
 
-HELD_SECONDS = 0.5  # since the worker has answered: then it is asked whether it has the job still
+HELD_SECONDS = 0.5  # After so long without a response, ownership of the job is checked again.
 
 
 class PipeStore(Store):
-    """Of one attempt, in its process."""
+    """The `Store` of one attempt in a pool process. It forwards each request to the worker."""
 
     patience = IN_THREAD
 
@@ -60,26 +60,26 @@ class PipeStore(Store):
     async def _answer(self, kind: type[T], number: int) -> T:
         asked_at = asyncio.get_running_loop().time()
         try:
-            told = await self._asked[number]
+            response = await self._asked[number]
         finally:
             del self._asked[number]
-        if told.later_ms is not None:
-            raise RetryLater(told.later_ms / 1000, told.error)
-        if told.error:
-            raise QuorateError(told.error)
+        if response.later_ms is not None:
+            raise RetryLater(response.later_ms / 1000, response.error)
+        if response.error:
+            raise QuorateError(response.error)
         self._held_at = asked_at
-        return msgspec.json.decode(told.answer, type=kind)
+        return msgspec.json.decode(response.answer, type=kind)
 
     # -- from the thread that listens ------------------------------------------------------------
 
     def hear(self, message: wire.Told | wire.Look | wire.Leaving) -> None:
         if self._loop is not None:
-            with suppress(RuntimeError):  # it has ended
+            with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(self._hear, message)
 
     def _hear(self, message: wire.Told | wire.Look | wire.Leaving) -> None:
         if isinstance(message, wire.Look):
-            self._looking = asyncio.ensure_future(self._context.function().look())
+            self._polling = asyncio.ensure_future(self._context.function().look())
         elif isinstance(message, wire.Leaving):
             self._context.function().waits.consider()
         elif (future := self._asked.get(message.number)) is not None and not future.done():
@@ -87,7 +87,7 @@ class PipeStore(Store):
 
 
 class PipeSending:
-    """What a step asks of `Sending`, in its process."""
+    """Stands in for `Sending` in a pool process."""
 
     def __init__(self, send: Callable[[wire.Piece], None]) -> None:
         self._send = send
@@ -96,25 +96,26 @@ class PipeSending:
         self._send(wire.Piece(text, step))
 
     async def taken(self) -> None:
-        """The worker waits for that, before it saves what the step has returned."""
+        """Returns at once. The worker itself waits for the chunks before it saves the step."""
 
 
 class ProcessSteps:
-    """Stands for the function at the worker."""
+    """The worker's side of a `PipeStore`, which passes its requests on to the cluster."""
 
     def __init__(self, context: Context, process: PoolProcess) -> None:
         self._context = context
         self._process = process
-        self._store: Store | None = None  # once it has steps
+        self._store: Store | None = None  # created at the first step
         self._answering: set[asyncio.Task[None]] = set()
 
     def look(self) -> None:
-        """Something may have ended that the function waits for."""
+        """Tells the process that one of its waits may have ended."""
         if self._store is not None:
             self._process.send(wire.Look())
 
     def ask(self, message: wire.Ask) -> None:
-        """In their order; not for a thread that an earlier job has left behind."""
+        """Handles a request, in order. Requests from leftover threads of earlier jobs are
+        ignored."""
         if (
             message.job_number,
             message.attempt,
@@ -135,12 +136,12 @@ class ProcessSteps:
                 answer = await store.read(message.after, news=message.news)
         except QuorateError as error:
             later_ms = retry_after_ms(error) if is_postponed(error) else None
-            told = str(error) or error.code
-            self._process.send(wire.Told(message.number, b"", told, later_ms))
+            response = str(error) or error.code
+            self._process.send(wire.Told(message.number, b"", response, later_ms))
             return
         self._process.send(wire.Told(message.number, msgspec.json.encode(answer)))
 
     def close(self) -> None:
-        """Nobody waits for answers any more. What was said reaches the cluster all the same."""
+        """Stops waiting for responses. Moves that were sent still reach the cluster."""
         for task in self._answering:
             task.cancel()

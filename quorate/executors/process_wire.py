@@ -1,7 +1,7 @@
-"""What a worker and the processes of its pool say to each other, over a pair of sockets.
+"""The messages between a worker and its pool processes, which use a socket pair.
 
-Each message is a MessagePack array behind its length. Payloads and results stay the JSON text that
-the cluster knows: nothing of Python's own goes through here.
+Each message is a length-prefixed MessagePack array. Payloads and results stay JSON text, and
+nothing is pickled.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ LENGTH = struct.Struct("!I")
 
 
 class Begin(msgspec.Struct, array_like=True, tag="begin"):
-    """The first message: where the tasks are, and how the worker logs."""
+    """The first message to a process: which modules to import, and its settings."""
 
     modules: list[str]
-    main_path: str  # of the one that is `__main__` in the worker
+    main_path: str  # the file of the worker's `__main__`
     search_path: list[str]
     log_level: int
     log_json: bool = False
     log_prints: bool = False
     limits: dict[str, int] = {}
-    nodes: list[str] = []  # of the application, as the worker was told
-    measures: bool = False  # what jobs use
+    nodes: list[str] = []  # the nodes of the worker's application
+    measures: bool = False  # whether to measure the resource usage of jobs
     is_forked: bool = False  # the process is a copy of the worker, with the application loaded
     mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
 
 
 class Run(msgspec.Struct, array_like=True, tag="run"):
-    """One attempt. `left_seconds` until its timeout; 0: none."""
+    """Runs one attempt. `left_seconds` is the time until its timeout, or 0 for none."""
 
     module: str
     name: str
@@ -46,25 +46,25 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     left_seconds: float
     payload: bytes
     checkpoint: bytes = b""
-    secrets: tuple[str, ...] = ()  # within the payload
+    secrets: tuple[str, ...] = ()  # the secret values in the payload, for masking
     trace_seed: str = ""
     trace_below: int = 0
     origin: str = ""
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):
-    """The job shall end: `ctx.cancelled` becomes true."""
+    """Stops the running job: `ctx.cancelled` becomes true."""
 
     reason: StopReason = "cancelled"
 
 
 class Leaving(msgspec.Struct, array_like=True, tag="leaving"):
-    """The worker wants to stop: `ctx.shutdown_requested` becomes true."""
+    """The worker is shutting down: `ctx.shutdown_requested` becomes true."""
 
 
 class Told(msgspec.Struct, array_like=True, tag="told"):
-    """What the cluster has answered to an `Ask` of this number, as JSON. `later_ms`: the error is
-    that it was asked too early by that."""
+    """The cluster's JSON response to the `Ask` with this number. With `later_ms`, the error is a
+    RetryLater with that delay."""
 
     number: int
     answer: bytes
@@ -73,11 +73,11 @@ class Told(msgspec.Struct, array_like=True, tag="told"):
 
 
 class Look(msgspec.Struct, array_like=True, tag="look"):
-    """Something may have ended that the function waits for."""
+    """Tells the process that one of its durable waits may have ended."""
 
 
 class Ready(msgspec.Struct, array_like=True, tag="ready"):
-    """The tasks are imported; `error` says why they could not be."""
+    """The process has imported the tasks, or `error` says why it could not."""
 
     error: str = ""
 
@@ -88,46 +88,46 @@ class ProgressReport(msgspec.Struct, array_like=True, tag="progress"):
 
 
 class Line(msgspec.Struct, array_like=True, tag="line"):
-    """Of the job's log."""
+    """A line for the job's log."""
 
     text: str
 
 
 class Where(msgspec.Struct, array_like=True, tag="where"):
-    """What the function was doing when its time was up."""
+    """The function's stack at the time of its timeout."""
 
     text: str
 
 
 class Piece(msgspec.Struct, array_like=True, tag="piece"):
-    """Of the result, as JSON text. None: the step begins again, and what it has sent is void."""
+    """A stream chunk as JSON text. None means that the step restarts, so its chunks are invalid."""
 
     text: bytes | None
     step: bytes = b""
 
 
 class Checkpoint(msgspec.Struct, array_like=True, tag="checkpoint"):
-    """How far the job has come, as it is stored."""
+    """The job's latest checkpoint, encoded."""
 
     state: bytes
 
 
 class Used(msgspec.Struct, array_like=True, tag="used"):
-    """What the job has cost under the rate of a key."""
+    """The job's actual cost for the rate limit of a key."""
 
     key: str
     amount: int
 
 
 class Measured(msgspec.Struct, array_like=True, tag="measured"):
-    """What the job has used, just before its end."""
+    """The job's resource usage, which is sent just before its end."""
 
     cpu_us: int
     memory_bytes: int
 
 
 class Ask(msgspec.Struct, array_like=True, tag="ask"):
-    """What a function says of its steps (`said`, a `Said` as JSON), or wants to know of them."""
+    """A request to the step store: a move (`said`, a `Said` as JSON), or else a journal read."""
 
     job_number: int
     attempt: int
@@ -138,11 +138,11 @@ class Ask(msgspec.Struct, array_like=True, tag="ask"):
 
 
 class Left(msgspec.Struct, array_like=True, tag="left"):
-    """The function waits without a process from now on, and the cluster knows it."""
+    """The durable function is suspended, and the cluster has recorded that."""
 
 
 class Done(msgspec.Struct, array_like=True, tag="done"):
-    """`output` is JSON text, None for a function that returned nothing."""
+    """The job has completed. `output` is JSON text, or None if the function returned None."""
 
     output: bytes | None
 
@@ -157,11 +157,11 @@ class Failed(msgspec.Struct, array_like=True, tag="failed"):
 
 
 class Halted(msgspec.Struct, array_like=True, tag="halted"):
-    """It was told to stop while it waited for a call of its context."""
+    """The job was stopped during a durable call, or has finished its clean-up."""
 
 
 class Again(msgspec.Struct, array_like=True, tag="again"):
-    """The function begins anew, with this payload."""
+    """The function has raised `BeginAgain` with this payload."""
 
     payload: bytes
 
@@ -188,6 +188,6 @@ read_by_worker = msgspec.msgpack.Decoder(ToWorker).decode
 
 
 def framed(message: Any) -> bytes:
-    """As it goes over the socket."""
+    """Encodes a message with its length prefix."""
     body = _encoder.encode(message)
     return LENGTH.pack(len(body)) + body

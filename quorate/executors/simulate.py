@@ -1,4 +1,4 @@
-"""The built-in task `simulate`: takes time and fails by chance, for trials and load tests."""
+"""The built-in task `simulate`, which sleeps and fails at random, for trials and load tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class SimulatedFailure(Exception):
 
 
 class SimulatePayload(msgspec.Struct):
-    """`execution_time_ms` milliseconds of doing nothing; fails with probability `fail_rate`."""
+    """The job sleeps for `execution_time_ms`, and then fails with probability `fail_rate`."""
 
     execution_time_ms: Annotated[float, msgspec.Meta(ge=0)] = 0
     fail_rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
@@ -27,13 +27,13 @@ _decoder = msgspec.json.Decoder(SimulatePayload | None)
 
 
 class Simulate(Executor):
-    """Sleeps, then succeeds or fails."""
+    """The executor of the `simulate` task."""
 
     def __init__(self, tools: Tools) -> None:
         self._random = random.Random()
 
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
-        """Output: {"execution_time_ms": ...}."""
+        """Sleeps, and then fails or returns {"execution_time_ms": ...}."""
         asked = read_payload(payload, _decoder, "simulate") or SimulatePayload()
         if asked.execution_time_ms:
             await asyncio.sleep(asked.execution_time_ms / 1000)

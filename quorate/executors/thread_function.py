@@ -1,7 +1,7 @@
 """Runs a plain function in a thread of the worker.
 
-A stop first raises `ctx.cancelled`, which the function may look at; if it goes on, an exception
-ends it (see `thread_call.py`). The job has ended when the function has, not before.
+A stop first sets `ctx.cancelled`. If the function continues, an exception is raised in its thread
+(see `thread_call.py`). The job ends only when the function has ended.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .measuring import LoopMeter, OnLoop, in_thread
 
 
 class ThreadFunction(Executor):
-    """A thread task bound to its payload type."""
+    """The executor of a task that runs in a thread."""
 
     looks_up = True
     is_plain = True
@@ -45,7 +45,7 @@ class ThreadFunction(Executor):
         return self.call(arguments)
 
     def call(self, arguments: dict[str, Any]) -> Awaitable[Any]:
-        """The function with arguments that are complete."""
+        """Calls the function in a thread, with arguments that are already decoded."""
         function = partial(self._function, **arguments)
         if self._tools.measures:
             function = partial(in_thread, function)
@@ -65,13 +65,14 @@ class ThreadFunction(Executor):
         except asyncio.CancelledError as cancelled:
             await self._end(call, ended)
             if ended.done() and not ended.cancelled():
-                cancelled.__cause__ = ended.exception()  # which tells where it was
+                cancelled.__cause__ = ended.exception()  # Its traceback shows where it stopped.
             raise
-        except ThreadStopped as stopped:  # where it waited for a call of its context
+        except ThreadStopped as stopped:  # It was stopped during a durable call.
             raise asyncio.CancelledError from stopped
 
     async def _end(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
-        """Returns when the function has; each further cancellation interrupts it once more."""
+        """Interrupts the function and waits for its end. Each further cancellation interrupts it
+        again."""
         closed = asyncio.ensure_future(self._tools.closed().wait())
         try:
             while not ended.done() and not closed.done():

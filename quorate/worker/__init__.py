@@ -1,7 +1,15 @@
-"""A worker: slots that run jobs, and a link to the cluster that feeds them.
+"""The worker, which receives jobs from the cluster, runs them in slots and reports their results.
 
-Owns the order of leaving: take no more, let jobs finish within the grace, hand back the rest, say
-goodbye. Everything else is in the runner, the outbox and the link.
+`Worker` connects three parts. A `Link` (stream.py or poll.py) talks to the cluster. The `Runner`
+(runner.py) runs each attempt through an executor. The `ReportQueue` (report_queue.py) holds
+outgoing reports.
+
+Invariants:
+
+* Each attempt reports at most one result, which is resent until the cluster acknowledges it.
+* Jobs keep running while the link is down.
+* Shutdown has a fixed order: take no more jobs, let jobs finish within the grace period, hand back
+  the rest, and deregister.
 """
 
 from __future__ import annotations
@@ -68,44 +76,60 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 
 DEFAULT_SLOTS = 16
-# `docker stop` kills after 10 s: by then jobs have had their time, and the rest is handed back.
+# `docker stop` kills after 10 s. By then the grace period is over and the remaining jobs are handed
+# back.
 DEFAULT_GRACE_SECONDS = 5.0
-WIND_UP_SECONDS = 3.5  # after the grace, for all that follows
+WIND_UP_SECONDS = 3.5  # for all steps after the grace period
 HAND_BACK_SECONDS = 2.5  # a command may take 2 s from SIGTERM to SIGKILL
-DELIVER_SECONDS = 5.0  # for the last results, if the grace leaves so much
-LAST_SECONDS = 0.5  # that each of the last steps has at least
+DELIVER_SECONDS = 5.0  # for delivering the last results, if that much time is left
+LAST_SECONDS = 0.5  # the minimum for each final step
 
 LINKS: dict[str, Callable[[LinkParts], Link]] = {"stream": StreamLink, "poll": PollLink}
 
 
 class Worker:
-    """Runs the jobs of an application (or only the built-in tasks, without one).
+    """Runs the jobs of an application, or only built-in tasks if there is none.
 
-    Await `run`, or use it as an async context manager beside other work in the same loop.
+    Await `run`, or use the worker as an async context manager beside other work in the same loop.
 
-    `slots`: how many jobs at a time (16). `processes`: plain functions that do not say their `kind`
-    run in a process each, of which so many are kept warm; then it is the number of slots, too.
-    `process_jobs_max`, `process_memory_max`: a process is replaced after so many jobs, or when it
-    holds more bytes after one; 0: never.
-    `log_prints`: what jobs print is kept in their logs, as what they say with `logging` always is.
-    `limits`: of each command, and of each function that has a process. `sandbox`: the same have no
-    network and write to temporary files only. `without`: built-in tasks that it does not run.
-    `built_in_queues`: {"command": ["ops"]} takes that task from these queues only. The cluster
-    shows that part as a worker of its own, with as many slots.
-    `http_to`: where the task `http` may connect to: "any" (but where clouds hand out credentials),
-    "public", or networks like "10.2.0.0/16", separated by commas.
-    `containers`, `engines`: what the tasks `container`, `kubernetes` and `ray` need to be there.
-    `grace`: how long running jobs may go on after `stop` or the first SIGTERM/SIGINT. Whatever
-    happens, the worker has left a few seconds later.
-    `queues`: default "default" and every queue that a task of the application names.
-    `large_outputs`: where outputs go that are too large for the cluster, as fsspec writes it;
-    default that of the application, then QUORATE_LARGE_OUTPUTS. `release`: QUORATE_RELEASE.
-    `price`: of an hour of the worker, as "0.12/h". `regular_price`: if it were not `preemptible`
-    (it may be taken back at any time), or outside of its `off_peak` hours, as "22:00-06:00".
-    `key`: where the cluster asks for one; default that of the application, then as for a client.
+    Args:
+        app: The application whose tasks it runs.
+        nodes: The URLs of the nodes. Defaults to those of the application.
+        slots: How many jobs run at once. Defaults to `processes`, then to 16.
+        processes: Runs plain functions without a `kind` in a pool of this many processes.
+        process_jobs_max: Replaces a process after this many jobs. 0 means never.
+        process_memory_max: Replaces a process that holds more bytes after a job. 0 means never.
+        log_prints: Copies what jobs print to their logs. `logging` output is always copied.
+        limits: Resource limits for each command and each function in a pool process.
+        sandbox: Denies those jobs the network, and lets them write only temporary files.
+        without: Built-in tasks that this worker does not run.
+        built_in_queues: Restricts built-in tasks to queues, as in `{"command": ["ops"]}`. The
+            cluster shows each such task as a separate worker with the same number of slots.
+        http_to: Where the task `http` may connect: "any" (except cloud metadata addresses),
+            "public", or comma-separated networks such as "10.2.0.0/16".
+        containers: The images, volumes and network that the task `container` may use.
+        engines: Where the tasks `kubernetes`, `ray` and `dask` run.
+        queues: The queues to serve. Defaults to "default" and all queues that the tasks name.
+        name: The name of the worker. Defaults to the host name and process id.
+        labels: Labels that jobs can require, avoid or prefer.
+        resources: Amounts of resources that jobs can reserve.
+        release: The release of the code. Defaults to QUORATE_RELEASE.
+        price: The hourly price of the worker, such as "0.12/h".
+        regular_price: The price without the discount for `preemptible` or `off_peak`.
+        preemptible: The machine may be reclaimed at any time.
+        off_peak: The hours in which `price` applies, such as "22:00-06:00".
+        protocol: "stream" for a WebSocket, or "poll" for plain HTTP requests.
+        grace: How long jobs may keep running after `stop`, SIGTERM or SIGINT. The worker exits a
+            few seconds later in any case.
+        key: The API key. Defaults to that of the application, then to a client's default.
+        large_outputs: The fsspec URL of the store for large outputs. Defaults to that of the
+            application, then to QUORATE_LARGE_OUTPUTS.
+
+    Raises:
+        ValueError: An argument is invalid, or this system cannot enforce it.
     """
 
-    # Simulations have their own.
+    # Simulations replace these.
     make_watchdog: type[Watchdog] = Watchdog
     make_runner: type[Runner] = Runner
     make_executors = staticmethod(executors_for)
@@ -146,13 +170,16 @@ class Worker:
         if slots < 1 or (processes is not None and processes < 1):
             raise ValueError("a worker needs at least one slot")
         if protocol not in LINKS:
-            raise ValueError(f"unknown protocol {protocol!r}: {' or '.join(LINKS)}")
+            raise ValueError(f"unknown protocol {protocol!r}: use {' or '.join(LINKS)}")
         if process_jobs_max < 0 or process_memory_max < 0:
-            raise ValueError("process_jobs_max and process_memory_max are 0 (never) or more")
+            raise ValueError("process_jobs_max and process_memory_max must be 0 (never) or more")
         if process_memory_max and not Path("/proc/self/statm").exists():
-            raise ValueError("this system does not tell how much memory a process has")
+            raise ValueError(
+                "process_memory_max needs /proc, because this system does not otherwise "
+                "report how much memory a process uses"
+            )
         if limits is not None and min(astuple(limits)) < 0:
-            raise ValueError("limits of jobs are 0 (none) or more")
+            raise ValueError("limits of jobs must be 0 (none) or more")
         bound = built_in_queues or {}
         self.containers, self.engines = containers or ContainerRules(), engines or Engines()
         without = left_out(without, self.containers, self.engines)
@@ -185,24 +212,24 @@ class Worker:
         self.protocol = protocol
         self.grace_seconds = to_seconds(grace)
         self.registered = asyncio.Event()
-        self.restarts = False  # the program starts anew when a function hangs, if it can
+        self.restarts = False  # The program can restart itself when a function hangs.
         self.fork_server: ForkServer | None = None  # set by a program that made one before its loop
         self.needs_restart = False
-        self.has_left = False  # and nothing of its jobs is lost, whatever else does not end
-        self.on_hurry: Callable[[], None] = _nothing  # `left_seconds` have begun
+        self.has_left = False  # Shutdown is complete, and no result was lost.
+        self.on_hurry: Callable[[], None] = _nothing  # called when the shutdown deadline is set
         self._stop = asyncio.Event()
-        self._hurry = asyncio.Event()  # the grace has begun
+        self._hurry = asyncio.Event()  # The grace period has begun.
         self._abort = asyncio.Event()
         self._runner: Runner | None = None
         self._declarer: Declarer | None = None
         self._parts: LinkParts | None = None
         self._task: asyncio.Task[None] | None = None
-        self._leave_by = 0.0  # on the loop's clock, once it is known
-        # What the machine has is told once: jobs that ask for some of it come to this worker.
+        self._leave_by = 0.0  # the shutdown deadline in loop time, or 0
+        # Only this worker advertises the resources, so that they are not counted twice.
         self.beside = [self._only(task, queues, labels) for task, queues in bound.items()]
 
     def _only(self, task: str, queues: Sequence[str], labels: Mapping[str, str]) -> Worker:
-        """One for this built-in task, which is like this one in everything else."""
+        """Returns a companion worker with the same settings that runs only this built-in task."""
         other = Worker(
             nodes=self.nodes,
             slots=self.slots,
@@ -223,11 +250,11 @@ class Worker:
 
     @property
     def worker_id(self) -> str | None:
-        """The id given by the cluster, once registered."""
+        """The id that the cluster has assigned, or None before the registration."""
         return self._parts.identity.worker_id if self._parts is not None else None
 
     def runs_built_in(self, name: str) -> bool:
-        """Whether whoever may submit to its queues can have this built-in task run here."""
+        """Whether this worker runs the built-in task with this name for jobs in its queues."""
         return name not in self.without and (self.app is None or name not in self.app.tasks)
 
     @property
@@ -237,27 +264,32 @@ class Worker:
 
     @property
     def finished_count(self) -> int:
-        """How many attempts have ended here, whatever their end."""
+        """How many attempts have ended on this worker, with any outcome."""
         return self._runner.finished_count if self._runner is not None else 0
 
     def stop(self) -> None:
-        """Starts leaving; `run` returns when it is done. Idempotent."""
+        """Starts a graceful shutdown. `run` returns when it is complete. The call is idempotent."""
         self._hurry.set()
         self._stop.set()
         for other in self.beside:
             other.stop()
 
     def abort(self) -> None:
-        """Ends at once: running commands are killed, nothing is handed back."""
+        """Stops the worker at once. Running commands are killed, and no job is handed back."""
         self._abort.set()
         for other in self.beside:
             other.abort()
 
     async def run(self, *, handle_signals: bool = False) -> None:
-        """Works until `stop`, a signal, or a drain by the cluster.
+        """Runs jobs until `stop` is called, a signal arrives, or the cluster drains the worker.
 
-        Raises WorkerRefused when the cluster does not want this worker, WorkerAborted after
-        `abort`, and ResultsUndelivered when nobody took its last results.
+        Args:
+            handle_signals: Installs handlers for SIGTERM, SIGINT and SIGHUP. Main thread only.
+
+        Raises:
+            WorkerRefused: The cluster refused to register the worker.
+            WorkerAborted: `abort` was called.
+            ResultsUndelivered: No node acknowledged the last results.
         """
         async with beside(self, self.beside):
             await self._serve(handle_signals)
@@ -301,7 +333,7 @@ class Worker:
         )
         parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in beside_jobs]
         link_task = loop.create_task(link.run())
-        leave_task = loop.create_task(self._leave_when_told(link, runner, outbox, tools))
+        leave_task = loop.create_task(self._leave_on_stop(link, runner, outbox, tools))
         abort_task = loop.create_task(self._abort.wait())
         parts += [link_task, leave_task, abort_task, outputs.sweeping()]
         try:
@@ -309,7 +341,7 @@ class Worker:
                 {link_task, leave_task, abort_task}, return_when=asyncio.FIRST_COMPLETED
             )
             if abort_task in done:
-                raise WorkerAborted("aborted; what ran here was not handed back")
+                raise WorkerAborted("the worker was aborted; its running jobs were not handed back")
             if link_task in done and not self._stop.is_set():
                 link_task.result()
             await leave_task
@@ -318,7 +350,8 @@ class Worker:
             kill_groups(tools.busy_groups() if has_left else tools.process_groups)
             for part in parts:
                 part.cancel()
-            parts += [task for task in runner.abort() if not self.has_left]  # else they had time
+            # After a graceful shutdown they have had their time.
+            parts += [task for task in runner.abort() if not self.has_left]
             await asyncio.wait(parts, timeout=1.0)
             await tools.close()
             await asyncio.gather(secrets.close(), costs.close(), steps.close())
@@ -337,13 +370,13 @@ class Worker:
         tools.nodes = self.app.nodes if self.app is not None else []
         tools.containers, tools.engines = self.containers, self.engines
         tools.on_groups, tools.mark = watchdog.groups, watchdog.mark
-        if self.restarts:  # a program of our own: others are not killed
+        if self.restarts:  # The watchdog may kill only the `quorate worker` program.
             tools.run_in_thread = watchdog.calls.run
         return tools
 
     async def _begin(self) -> None:
-        """What is done once, before anything else. Raises HookFailed, and QuorateError where large
-        outputs cannot be written."""
+        """Checks the configuration and runs the start hooks. Raises HookFailed, or QuorateError if
+        the store for large outputs or an engine cannot be used."""
         await require_store(self._large_outputs)
         await require_engines(self.containers, self.engines)
         tell_tasks(self)
@@ -371,11 +404,11 @@ class Worker:
             logger.warning("%s", undelivered)
 
     def _client(self) -> Client:
-        """The application's own client may know another cluster."""
+        """Returns a client for this worker's nodes, which may differ from the application's."""
         return Client(self.nodes, key=self._credentials.key(), retry_seconds=RETRY_SECONDS)
 
     def _on_registered(self) -> None:
-        """`registered` is set once jobs that are submitted get the options of the tasks."""
+        """Sets `registered`, unless the options of the tasks have yet to be declared."""
         declarer = self._declarer
         if declarer is not None:
             declarer.registered(self.worker_id)
@@ -383,7 +416,7 @@ class Worker:
             self.registered.set()
 
     async def _declare(self) -> None:
-        """The options of the tasks come first, because a schedule takes its defaults from them."""
+        """Declares task options and then schedules, which take their defaults from the options."""
         if self._declarer is None:
             return
         declaring = asyncio.create_task(self._declarer.run())
@@ -405,44 +438,47 @@ class Worker:
             async with self._client() as client:
                 await app.sync_schedules(client)
         except QuorateError as error:
-            logger.error("not all that is declared could be stored: %s", error)
+            logger.error(
+                "some declared schedules, rules or templates could not be stored: %s", error
+            )
 
     def _on_drain(self) -> None:
-        """The cluster asked: all the time that jobs need, then leave."""
+        """Handles a drain by the cluster: lets jobs finish without a time limit, and then exits."""
         self._stop.set()
         for other in self.beside:
             other._on_drain()
 
     def _on_signal(self) -> None:
-        self.restarts = self.needs_restart = False  # whoever says so wants no new one
+        self.restarts = self.needs_restart = False  # A signal asks for an exit, not a restart.
         self.stop()
 
     def _expect_hanging(self, runner: Runner, watchdog: Watchdog) -> None:
         runner.on_hung = self._on_hung
         if self.restarts:
-            watchdog.on_turn = partial(self._look_at, Descriptors(), runner)
+            watchdog.on_turn = partial(self._check_descriptors, Descriptors(), runner)
             watchdog.last_stop_at = runner.last_stop_at
             runner.works_until = watchdog.works_until
 
     def _on_hung(self, run: Running) -> None:
-        """Only the end of the process ends such a job; one that has others to serve goes on."""
+        """Handles a job that cannot be stopped: restarts the program if allowed, else abandons the
+        job."""
         if not self.restarts:
             assert self._runner is not None
             self._runner.abandon(run)
         else:
             self._leave_to_restart("without the job that hangs")
 
-    def _look_at(self, descriptors: Descriptors, runner: Runner) -> None:
+    def _check_descriptors(self, descriptors: Descriptors, runner: Runner) -> None:
         if descriptors.are_lost(lambda: runner.running):
-            self._leave_to_restart("as tasks have left all file descriptors open")
+            self._leave_to_restart("because tasks have left all file descriptors open")
 
     def _leave_to_restart(self, why: str) -> None:
         if not self._stop.is_set():
             self.needs_restart = True
-            logger.error("leaving, to start anew %s", why)
+            logger.error("leaving, to restart %s", why)
             self.stop()
 
-    async def _leave_when_told(
+    async def _leave_on_stop(
         self, link: Link, runner: Runner, outbox: ReportQueue, tools: Tools
     ) -> None:
         await self._stop.wait()
@@ -465,14 +501,14 @@ class Worker:
         self.has_left = True
 
     def left_seconds(self) -> float:
-        """Until it is to be gone, and its program with it."""
+        """Returns the seconds until the worker, and its program, must have exited."""
         if not self._leave_by:
             return WIND_UP_SECONDS
         return max(self._leave_by - asyncio.get_running_loop().time(), LAST_SECONDS)
 
     async def _finish(self, runner: Runner) -> bool:
-        """Whether all that runs has ended in time. A drain has no hurry of its own: only a stop or
-        a signal sets the clock."""
+        """Waits for the running jobs, and returns whether they ended in time. Only `stop` or a
+        signal starts the grace period, and a drain does not."""
         loop = asyncio.get_running_loop()
         idle, hurry = loop.create_task(runner.wait_idle()), loop.create_task(self._hurry.wait())
         try:

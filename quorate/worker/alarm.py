@@ -1,8 +1,7 @@
-"""Ends a coroutine that has blocked the event loop beyond its timeout.
+"""Interrupts a coroutine that blocks the event loop beyond its timeout.
 
-While the loop stands still it cannot cancel anything. The operating system can still interrupt the
-code that holds it up: `time.sleep`, a socket that nobody answers, a regular expression without end.
-Only computations inside of C that never look for signals go on.
+A blocked loop cannot cancel anything, but a signal still interrupts `time.sleep`, a blocked socket
+or a runaway regular expression. Only C code that never checks for signals keeps running.
 """
 
 from __future__ import annotations
@@ -16,30 +15,32 @@ from types import FrameType
 from ..executors import measuring
 
 RING_SECONDS = 1.0
-HERE = str(Path(__file__).parent), measuring.__file__  # which is around each step of a job
+HERE = str(Path(__file__).parent), measuring.__file__  # `measuring` wraps each step of a job.
 
 
 class LoopAlarm:
-    """Rings while the loop stands still. On the main thread only; it uses SIGALRM."""
+    """A SIGALRM timer that fires while the event loop is blocked. Use it only on the main
+    thread."""
 
     def __init__(self, is_out_of_time: Callable[[asyncio.Task[None]], bool]) -> None:
-        """`is_out_of_time` says of the task that runs whether its job's timeout has passed."""
+        """`is_out_of_time` tells whether the job of the running task has exceeded its timeout."""
         self._is_out_of_time = is_out_of_time
         self._handler = self._ring
         self._before = signal.signal(signal.SIGALRM, self._handler)
 
     def postpone(self) -> None:
-        """The loop turns."""
-        if signal.getsignal(signal.SIGALRM) is not self._handler:  # a task has left its own one
+        """Restarts the timer, because the loop is responsive."""
+        # A task has installed its own handler.
+        if signal.getsignal(signal.SIGALRM) is not self._handler:
             signal.signal(signal.SIGALRM, self._handler)
         signal.setitimer(signal.ITIMER_REAL, RING_SECONDS, RING_SECONDS)
 
     def rest(self) -> None:
-        """Nothing runs."""
+        """Stops the timer while no job runs."""
         signal.setitimer(signal.ITIMER_REAL, 0)
 
     def close(self) -> None:
-        """Gives the signal back to whoever had it."""
+        """Restores the previous signal handler."""
         self.rest()
         signal.signal(signal.SIGALRM, self._before or signal.SIG_DFL)
 

@@ -1,8 +1,7 @@
-"""Built-in tasks that a worker takes from some queues only, and what it says of those it runs.
+"""Restricts built-in tasks to certain queues, and describes what a worker runs.
 
-The cluster gives a worker whatever waits in its queues under a name that it knows. So a task with
-queues of its own is offered by a worker of its own: one more in the same program, which begins and
-ends with the first.
+The cluster assigns a worker any task that it offers from any of its queues. So a built-in task with
+its own queues is offered by a companion worker, which starts and stops with the main one.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ if TYPE_CHECKING:
     from . import Worker
 
 logger = logging.getLogger("quorate.worker")
-TOLD_MAX = 20  # names of tasks
+LOGGED_NAMES_MAX = 20  # task names in the start-up log line
 
-RISKS = {  # what whoever may submit can do with it, and the flags that bound it
+RISKS = {  # what a submitter can do with each task, and the flags that limit it
     "command": ("run shell commands as user {user}", "--no-command, --command-queues or --sandbox"),
     "http": ("send HTTP requests from this machine", "--no-http, --http-queues or --http-to"),
     "container": ("run containers of {images}", "--containers or --container-queues"),
@@ -37,7 +36,7 @@ RISKS = {  # what whoever may submit can do with it, and the flags that bound it
     "ray": ("run programs at {engines.ray}", "--ray-queues"),
     "dask": ("run programs at {engines.dask}", "--dask-queues"),
 }
-WANTED = {  # by tasks that no worker has by itself
+WANTED = {  # errors for tasks that need configuration
     "container": "say which images containers may have: --containers, containers=",
     "kubernetes": "say in which namespace pods may run: --kubernetes, engines=",
     "ray": "say where Ray is: --ray, engines=",
@@ -46,7 +45,8 @@ WANTED = {  # by tasks that no worker has by itself
 
 
 def application_of(value: object) -> Scheduler | None:
-    """None for what has no tasks. A worker without any does not load what declares them."""
+    """Returns the Scheduler of `value`, or None. For None, the application layer is not
+    imported."""
     if value is None:
         return None
     from ..application.carriers import scheduler_of
@@ -55,7 +55,8 @@ def application_of(value: object) -> Scheduler | None:
 
 
 def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
-    """Built-in tasks that a worker does not run. Raises ValueError for a name that there is not."""
+    """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
+    name."""
     if unknown := set(without) - {*BUILT_IN, *(task.name for task in added_tasks())}:
         raise ValueError(f"no built-in task is named {', '.join(sorted(unknown))}")
     there = reached(containers, engines)
@@ -65,7 +66,7 @@ def left_out(without: Sequence[str], containers: ContainerRules, engines: Engine
 def require_sense(
     bound: Mapping[str, Sequence[str]], without: Sequence[str], app: Scheduler | None
 ) -> None:
-    """Raises ValueError if a task cannot have queues of its own."""
+    """Validates `built_in_queues`. Raises ValueError."""
     for name, queues in bound.items():
         if name not in BUILT_IN:
             raise ValueError(f"no built-in task is named {name}")
@@ -74,13 +75,15 @@ def require_sense(
         if name in without:
             raise ValueError(f"{name} is switched off and has queues: leave out one of the two")
         if app is not None and name in app.tasks:
-            raise ValueError(f"the application has a {name} of its own, which names its queue")
+            raise ValueError(
+                f"the application has a {name} of its own, so set the queue on that task instead"
+            )
         if not queues or isinstance(queues, str):
-            raise ValueError(f"the queues of {name} are a list of at least one name")
+            raise ValueError(f"the queues of {name} must be a list of at least one name")
 
 
 def queues_of(app: Scheduler | None) -> list[str]:
-    """Which a worker serves that is told none."""
+    """Returns the default queues of a worker for this application."""
     if app is None:
         return ["default"]
     named = {str(task.options["queue"]) for task in app.tasks.values() if "queue" in task.options}
@@ -89,8 +92,8 @@ def queues_of(app: Scheduler | None) -> list[str]:
 
 @asynccontextmanager
 async def beside(worker: Worker, others: Sequence[Worker]) -> AsyncIterator[None]:
-    """`others` serve as long as the body runs. One that cannot stops `worker`, and its exception
-    is the end of both."""
+    """Runs the companion workers during the block. If one fails, `worker` is stopped and the
+    exception is raised."""
     failures: list[Exception] = []
 
     async def serve(other: Worker) -> None:
@@ -113,30 +116,35 @@ async def beside(worker: Worker, others: Sequence[Worker]) -> AsyncIterator[None
 
 
 def what_strangers_may(workers: Iterable[Worker]) -> list[str]:
-    """A sentence for each built-in task that does something to this machine or from it."""
-    said = []
+    """Returns a warning for each enabled built-in task that lets submitters act on or from this
+    machine."""
+    warnings = []
     for worker in workers:
         for name, (what, flags) in RISKS.items():
             if worker.runs_built_in(name):
                 held = "; they have no network and write temporary files only"
                 images = " or ".join(worker.containers.images)
-                told = what.format(user=os.getuid(), images=images, engines=worker.engines)
-                said.append(
-                    f"whoever may submit to {', '.join(worker.queues)} can {told}"
-                    + (held if name == "command" and worker.sandbox else f"; {flags} bound it")
+                text = what.format(user=os.getuid(), images=images, engines=worker.engines)
+                warnings.append(
+                    f"whoever may submit to {', '.join(worker.queues)} can {text}"
+                    + (
+                        held
+                        if name == "command" and worker.sandbox
+                        else f"; limit that with {flags}"
+                    )
                 )
-    return said
+    return warnings
 
 
 def tell_tasks(worker: Worker) -> None:
-    """What it runs: nothing, if the modules with the tasks were never imported."""
+    """Logs the tasks of the worker, or warns if the application has none."""
     if worker.app is None:
         return
     names, built_in = sorted(worker.app.tasks), [n for n in BUILT_IN if worker.runs_built_in(n)]
     if names:
-        more = f" and {len(names) - TOLD_MAX} more" if len(names) > TOLD_MAX else ""
-        told = f"runs {', '.join(names[:TOLD_MAX])}{more} from {', '.join(worker.queues)}"
-        logger.info("%s", told)
+        more = f" and {len(names) - LOGGED_NAMES_MAX} more" if len(names) > LOGGED_NAMES_MAX else ""
+        text = f"runs {', '.join(names[:LOGGED_NAMES_MAX])}{more} from {', '.join(worker.queues)}"
+        logger.info("%s", text)
         return
     logger.warning(
         "%s has no tasks, so this worker runs %s: import the modules that declare them where the "
@@ -147,7 +155,8 @@ def tell_tasks(worker: Worker) -> None:
 
 
 def unconfined(worker: Worker) -> list[str]:
-    """Tasks that no sandbox holds, because they have no process of their own."""
+    """Returns the tasks that the sandbox does not cover, because they run in the worker's
+    process."""
     tasks = worker.app.tasks.values() if worker.app is not None else ()
     plain = "process" if worker.processes else "thread"
     return sorted(

@@ -1,7 +1,7 @@
-"""An asyncio task in which jobs run one after the other, until one has tied something to it.
+"""An asyncio task that several jobs share in turn, until one of them ties state to it.
 
-Much is kept by task, such as the database sessions of `scopefunc=asyncio.current_task`. It must not
-go from one job to the next.
+Libraries keep state by task, such as database sessions with `scopefunc=asyncio.current_task`. That
+state must not leak from one job to the next.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Any
 
 
 class CommonTask(asyncio.Task[None]):
-    """`is_tied`: whether the next job would find it changed, or a key of something. The task itself
-    sets it to False when it begins, as asyncio has kept it by its hash until then."""
+    """A task that sets `is_tied` when it is changed or used as a key. Its coroutine clears the flag
+    at the start, because asyncio itself has hashed the task by then."""
 
     __slots__ = ("is_tied",)
 

@@ -1,4 +1,5 @@
-"""Tells the cluster what jobs have cost in fact, for the rates of their keys."""
+"""Reports the actual costs of jobs (`ctx.used`) to the cluster, for the rate limits of their
+keys."""
 
 from __future__ import annotations
 
@@ -19,19 +20,20 @@ TELL_SECONDS = 20.0
 
 
 class CostReporter:
-    """Of one worker. What does not arrive in time is not told again: then the estimate stays."""
+    """Sends one worker's cost reports. If a report fails, the job's estimated cost stays in
+    effect."""
 
     def __init__(self, nodes: list[str], credentials: Credentials) -> None:
         self._transport = Transport(nodes, retry_seconds=TELL_SECONDS, credentials=credentials)
         self.telling: dict[Key, set[asyncio.Task[None]]] = {}
 
     def tell(self, key: Key, name: str, amount: int) -> None:
-        """On the loop."""
+        """Sends a report in the background. Call it on the event loop."""
         task = asyncio.create_task(self._report_use(key, name, amount))
         self.telling.setdefault(key, set()).add(task)
 
     async def told(self, key: Key) -> None:
-        """Once the cluster knows all that was said of this attempt."""
+        """Waits until the reports of this attempt have been sent."""
         if tasks := self.telling.pop(key, None):
             await asyncio.wait(tasks, timeout=TELL_SECONDS)
 
@@ -41,8 +43,13 @@ class CostReporter:
         try:
             await self._transport.request("PUT", f"/v1/jobs/{job_id}/used", body, replayable=True)
         except QuorateError as error:
-            log.warning("job %s: what it used of %s is not known: %s", job_id, name, error)
+            log.warning(
+                "job %s: its actual cost for the key %s could not be reported: %s",
+                job_id,
+                name,
+                error,
+            )
 
     async def close(self) -> None:
-        """Every attempt has ended."""
+        """Closes the connections. Call it after all attempts have ended."""
         await self._transport.close()

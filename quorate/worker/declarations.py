@@ -1,5 +1,5 @@
-"""Tells the cluster the options that a worker's tasks declare, which are the defaults of all their
-jobs, however these are started."""
+"""Declares the options of a worker's tasks to the cluster, which applies them as defaults to all
+jobs of those tasks, however they are submitted."""
 
 from __future__ import annotations
 
@@ -54,12 +54,13 @@ def _drop_releases(job: Any) -> None:
 
 
 class Declarer:
-    """Declares when the worker starts. Tasks without options are sent too, because an earlier
-    release may have declared some.
+    """Declares the task options when the worker starts. Tasks without options are sent too, because
+    an earlier release may have declared some.
 
     If the cluster registers the worker under a new id later, it may have been restored from a
     backup. The worker then declares only what is missing, so that a worker of an old release does
-    not take the defaults back from a newer one."""
+    not take the defaults back from a newer one.
+    """
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class Declarer:
             replace = False
 
     async def _declare(self, replace: bool) -> float:
-        """Returns the seconds after which to try again, or 0."""
+        """Sends the declarations. Returns the seconds after which to try again, or 0."""
         if not self._options:
             return 0.0
         items = [*self._options.items()]

@@ -1,5 +1,5 @@
-"""Notices that tasks have left no file descriptor free: then every job of this process fails, and
-as each fails at once, ever more of them come."""
+"""Detects that tasks have leaked all file descriptors. Every job would then fail at once, and the
+worker would take and fail ever more jobs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from .frames import Key
 
 
 class Descriptors:
-    """Of this process."""
+    """Watches the file descriptors of this process."""
 
     def __init__(self) -> None:
-        self._holders: set[Key] | None = None  # what ran when the last one went
+        self._holders: set[Key] | None = None  # the attempts that ran when descriptors ran out
 
     def are_lost(self, running: Callable[[], Collection[Key]]) -> bool:
-        """Whether none is free though all jobs have ended that may have held them."""
+        """Whether no descriptor is free, although all jobs that could have held them have ended."""
         if _is_one_free():
             self._holders = None
             return False

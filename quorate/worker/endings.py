@@ -1,7 +1,7 @@
-"""How attempts ended: the one result that the cluster is told, and an ERROR record of each failure.
+"""Turns the end of an attempt into one result for the cluster, and logs each failure.
 
-The records are what error trackers and log searches live on, so each has the exception itself, and
-the job, the task and the attempt as fields.
+Error trackers and log searches rely on the ERROR records. Each has the exception, and the job, task
+and attempt as fields.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ def _has_cleaned_up(run: Running, error: BaseException | None) -> bool:
 
 
 class Endings:
-    """Says each of them once."""
+    """Reports the outcomes of attempts to the report queue, the log and the watchers."""
 
     def __init__(self, outbox: ReportQueue) -> None:
         self._outbox = outbox
 
     def settle(self, run: Running, output: bytes | None, error: BaseException | None) -> None:
-        """By why the attempt was stopped and how it ended."""
+        """Reports the attempt's result, which depends on its stop reason and its error."""
         run.settled = True
         reason = run.stop_reason
         if reason in (CANCELLED, STALE, LEFT):
@@ -66,7 +66,7 @@ class Endings:
             self._fail(run, error)
 
     def hand_back(self, run: Running, error: BaseException | None = None) -> None:
-        """To whoever has time for it, unless it may have begun and must not run twice."""
+        """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         is_begun = run.started and not isinstance(error, NeverBegun)
         if not is_begun or "shutdown" in run.kind.executor.repeats:
             self._outbox.released(run.key)
@@ -89,7 +89,7 @@ class Endings:
             retryable = retryable and not run.is_failed_step(error)
         error_type = type_name(error)
         if isinstance(error, asyncio.CancelledError):
-            error_type = "cancelled"  # by itself: nobody asked this job to stop
+            error_type = "cancelled"  # The job raised it without being asked to stop.
         if trace := trace_of(error):
             run.context().keep_log(trace)
         message = text_of(error) or error_type
@@ -111,7 +111,7 @@ class Endings:
         if isinstance(error, asyncio.CancelledError) and (detail := text_of(error)):
             message = f"{message}: {detail}"[:MESSAGE_CHARS_MAX]
         cause = error.__cause__ if error is not None else None
-        if cause is not None and (trace := trace_of(cause)):  # where a function had to be ended
+        if cause is not None and (trace := trace_of(cause)):  # where the function was interrupted
             run.context().keep_log(trace)
         retryable = "timeout" in run.kind.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
@@ -127,12 +127,13 @@ class Endings:
         is_final: bool = False,
     ) -> None:
         log_failure(run.key, run.kind.name, error_type, text, error, self._outbox.mask)
-        if WATCHERS and not isinstance(error, ToldError):  # its process has told them
-            told = self._outbox.mask(text)
-            tell_failed(run.context(), error_type, told, error, is_final=is_final)
+        # A pool process notifies its own watchers.
+        if WATCHERS and not isinstance(error, ToldError):
+            masked_text = self._outbox.mask(text)
+            tell_failed(run.context(), error_type, masked_text, error, is_final=is_final)
 
     def tell(self, run: Running, error: BaseException | None, seconds: float) -> None:
-        """For what counts attempts."""
+        """Reports the attempt's outcome and duration to the watchers."""
         outcome: Outcome = "completed"
         if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
             outcome = "stopped"
@@ -150,9 +151,9 @@ class Endings:
         tell_ended(run.kind.name, run.kind.queue, seconds, outcome)
 
     def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
-        """No task of this worker has that name."""
-        cure = f"if its task was renamed, @app.task(name={name!r}) keeps its jobs"
-        message = f"unknown task {name!r}: {cure}; this worker knows: {', '.join(sorted(known))}"
+        """Fails a job whose task this worker does not have."""
+        advice = f"if its task was renamed, @app.task(name={name!r}) keeps its jobs"
+        message = f"unknown task {name!r}: {advice}; this worker knows: {', '.join(sorted(known))}"
         message = message[:MESSAGE_CHARS_MAX]
         log_failure(key, name, "unknown_task", message, None)
         self._outbox.failed(key, "unknown_task", message, False, None)

@@ -1,4 +1,4 @@
-"""How a worker ends that could not leave in order."""
+"""The exceptions of a worker that could not shut down gracefully."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from ..errors import QuorateError
 
 
 class WorkerAborted(QuorateError):
-    """A second signal (or `abort`) ended the worker without leaving properly."""
+    """A second signal or `abort` ended the worker without a graceful shutdown."""
 
     code = "worker_aborted"
 
 
 class ResultsUndelivered(QuorateError):
-    """The worker has left, but nobody took its last results: those jobs run again."""
+    """The worker has shut down, but no node acknowledged its last results. Those jobs run again."""
 
     code = "results_undelivered"

@@ -1,4 +1,4 @@
-"""Who leads, as the nodes tell it."""
+"""Finds the cluster's leader by asking the nodes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ OUT_OF_REACH_SECONDS = 30.0
 
 
 class Way(NamedTuple):
-    """Where to connect. `leader` is out of reach from here if it is another address: then the node
-    there passes everything on."""
+    """A route to the leader. If `url` differs from `leader`, the leader is unreachable from here,
+    and the node at `url` relays the stream."""
 
     url: str
     leader: str
@@ -32,18 +32,19 @@ class Way(NamedTuple):
 
 
 class LeaderFinder:
-    """Asks the nodes, unless one has said where to go: that is the `hint`, and good for once.
+    """Finds the leader among the configured nodes and the members that the cluster named last.
 
-    Knows the nodes of the configuration and the members that the cluster named last."""
+    If a node has redirected the worker, that `hint` is used once instead of asking.
+    """
 
     def __init__(self, nodes: list[str]) -> None:
         self.addresses = Addresses(nodes)
         self.hint: str | None = None
         self.session: aiohttp.ClientSession | None = None
-        self._out_of_reach: dict[str, float] = {}  # leaders, and until when nobody tries again
+        self._out_of_reach: dict[str, float] = {}  # unreachable leaders, and when to try each again
 
     async def leader(self) -> Way:
-        """LinkLost when no node answers."""
+        """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
         if hint is not None and not self._is_out_of_reach(hint):
             return Way(hint, hint)
@@ -60,18 +61,19 @@ class LeaderFinder:
             reachable = node
         if reachable is None:
             raise LinkLost(f"none of {', '.join(sorted(asked))} answers")
-        # It does not know a leader, but may be one by the time we are there.
+        # This node knows no leader, but may have become the leader when the worker connects.
         return Way(reachable, reachable)
 
     def missed(self, leader: str) -> None:
-        """Nothing answers at the address that the nodes have for it."""
+        """Marks the leader's advertised address as unreachable for a while."""
         self._out_of_reach[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
 
     def _is_out_of_reach(self, leader: str) -> bool:
         return time.monotonic() < self._out_of_reach.get(leader, 0.0)
 
     async def is_within_reach(self, leader: str) -> bool:
-        """Whether it answers by now; asked again when the time has come."""
+        """Whether the leader is reachable again. It is probed at most every
+        OUT_OF_REACH_SECONDS."""
         if self._is_out_of_reach(leader):
             return False
         try:
@@ -82,8 +84,7 @@ class LeaderFinder:
         return True
 
     async def another_leads(self, url: str) -> bool:
-        """Whether another node than this, asked at random, follows yet another or leads itself;
-        that one is the hint then."""
+        """Asks one other node whether a node other than `url` leads, and if so sets `hint`."""
         others = [node for node in self._in_turn() if node.rstrip("/") != url]
         if not others:
             return False
@@ -97,7 +98,7 @@ class LeaderFinder:
         return True
 
     def _in_turn(self) -> list[str]:
-        """All known nodes, those that are likely to answer first."""
+        """Returns all known nodes, with those that are likely to answer first."""
         now = time.monotonic()
         named = [url for _, url in self.addresses.unproven(now)]
         nodes = [*self.addresses.nodes, *named]
@@ -127,16 +128,16 @@ class LeaderFinder:
                 raise KeyRefused(node)
             view = msgspec.json.decode(await read_view(answer))
         if not isinstance(view, dict):
-            raise ValueError(f"{node} is no node of a cluster")
+            raise ValueError(f"{node} is not a Quorate node")
         return view
 
     def _learn(self, view: dict[str, Any], node: str) -> None:
-        """A node that knows a leader knows who belongs to the cluster."""
+        """Updates the member addresses from the view of a node that knows a leader."""
         members = view.get("members")
         rows = (
             [row for row in members if isinstance(row, dict)] if isinstance(members, list) else []
         )
-        told = [(str(row.get("id")), row.get("http")) for row in rows]
+        listed = [(str(row.get("id")), row.get("http")) for row in rows]
         self.addresses.learn(
-            [(member_id, url if isinstance(url, str) else None) for member_id, url in told], node
+            [(member_id, url if isinstance(url, str) else None) for member_id, url in listed], node
         )

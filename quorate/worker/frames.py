@@ -1,4 +1,4 @@
-"""The frames of the worker stream as a worker reads them."""
+"""Decodes the frames that a worker receives, and lists the protocol features that it supports."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _decode_any = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 def decode(raw: bytes) -> Incoming | None:
-    """The frame, or None for a type this release does not know.
+    """Decodes a frame. Returns None for a type that this release does not know.
 
     Raises ValueError (msgspec.MsgspecError) for a malformed frame of a known type.
     """

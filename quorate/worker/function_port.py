@@ -1,4 +1,4 @@
-"""What durable functions ask of their worker, beside what all jobs do."""
+"""The worker's services for durable functions, in addition to those of `JobPort`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from .steps import StepLink
 
 
 class FunctionPort(JobPort):
-    """The part of the runner that they know."""
+    """The part of the runner that durable functions call through their Context."""
 
     _executors: Mapping[str, Executor]
     _telling: set[asyncio.Task[None]]
     steps: StepLink | None = None
 
     def store_of(self, context: Context) -> Store:
-        """Where a function finds what it has done."""
+        """Returns the step store of this attempt."""
         if self.steps is None:
             return NoStore()
         store = self.steps.store_of(context.key)
@@ -37,7 +37,7 @@ class FunctionPort(JobPort):
         return store
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
-        """As the task says it."""
+        """Returns the task's `non_retryable` exception classes."""
         return self._executors[context.name].non_retryable
 
     def repeats_of(self, context: Context) -> Collection[str]:
@@ -45,7 +45,7 @@ class FunctionPort(JobPort):
         return self._executors[context.name].repeats
 
     def task_of(self, context: Context) -> asyncio.Task[Any] | None:
-        """None for a plain function, which is stopped through its thread."""
+        """Returns the job's asyncio task, or None for a plain function, which has a thread."""
         run = self.running.get(context.key)
         return None if run is None or isinstance(context, SyncContext) else run.task
 
@@ -64,17 +64,19 @@ class FunctionPort(JobPort):
 
     @property
     def is_full(self) -> bool:
-        """So that there is always room for jobs that wait for others: these cannot leave."""
+        """Whether idle functions should be suspended, to keep room for waiting jobs that cannot
+        be."""
         return len(self._waiting) > WAITING_MAX - CROWD
 
     def hurry_functions(self) -> None:
-        """The worker stops: functions that only wait do so elsewhere from now on."""
+        """Suspends the idle durable functions, because the worker is shutting down."""
         for run in [*self.running.values()]:
             if run.made is not None and run.made.has_steps:
                 run.made.function().waits.consider()
 
     def begin_again(self, context: Context, payload: Any) -> bool:
-        """Until the cluster has answered, the attempt counts as held here."""
+        """Asks the cluster to restart the job. The attempt counts as held until the cluster
+        answers."""
         telling = self._loop.create_task(self._tell_renewal(context, payload), context=Variables())
         self._outbox.held.add(context.key)
         self._telling.add(telling)
@@ -93,7 +95,7 @@ class FunctionPort(JobPort):
             self._outbox.failed(context.key, code, detail, False, context.log_text())
 
     def leave(self, context: Context, tasks: Iterable[asyncio.Task[Any]]) -> None:
-        """The cluster has taken the job off this worker while its function waits."""
+        """Stops a function that the cluster has suspended, and cancels its tasks."""
         run = self.running.get(context.key)
         if run is not None:
             self._stop(run, LEFT)
@@ -104,7 +106,7 @@ class FunctionPort(JobPort):
     @property
     @abstractmethod
     def running(self) -> dict[Key, Running]:
-        """By attempt. On the event loop's thread only."""
+        """The running attempts, by key. Use it only on the event loop's thread."""
 
     @abstractmethod
     def _stop(self, run: Running, reason: str) -> None: ...

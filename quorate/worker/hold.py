@@ -1,7 +1,7 @@
-"""Whether this worker still holds its jobs.
+"""Tracks whether this worker still owns its jobs (its lease).
 
-When the cluster has heard nothing of a worker for its time to live, others get its jobs. A process
-that was stopped, or a host that slept, does not notice: what it reads first was said before.
+If the cluster hears nothing from a worker for the TTL, it reassigns the worker's jobs. A process
+that was paused cannot tell, because the first frames that it reads afterwards are old.
 """
 
 from __future__ import annotations
@@ -11,33 +11,35 @@ from asyncio import get_running_loop
 
 
 class Hold:
-    """Times are those of the event loop."""
+    """The worker's view of its lease. All times are on the event loop's clock."""
 
     def __init__(self) -> None:
-        self._doubt_seconds = math.inf  # of silence: after twice as long others have the jobs
+        self._doubt_seconds = math.inf  # Half the TTL. A longer silence puts the lease in doubt.
         self._heard_at = 0.0
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
 
     def heard(self, at: float) -> None:
-        """The node has said something, perhaps a while ago."""
+        """Notes that a frame has arrived. The node may have sent it long ago."""
         if at - self._heard_at > self._doubt_seconds:
             self._lapsed_at = at
         self._heard_at = at
 
     def confirmed(self, asked_at: float, ttl_seconds: float) -> None:
-        """The cluster has said which jobs are not here any more."""
-        self._doubt_seconds = ttl_seconds / 2  # both sides speak more often
+        """Notes that the cluster has answered a request from `asked_at` with the list of lost
+        jobs."""
+        self._doubt_seconds = ttl_seconds / 2  # Heartbeats in both directions are more frequent.
         self._heard_at, self._lapsed_at = asked_at, -math.inf
 
     def lost(self) -> None:
-        """The link is: others may get the jobs sooner."""
+        """Notes that the link is lost, so the jobs may be reassigned before the TTL."""
         self._heard_at = -math.inf
 
     def since(self) -> float:
-        """When a job that comes now was here at the latest: it may have been sent long ago."""
+        """Returns a conservative time of ownership for a job that arrives now, perhaps after a
+        delay."""
         return get_running_loop().time() - self._doubt_seconds
 
     def is_sure(self, held_at: float) -> bool:
-        """Of a job that was here at that time."""
+        """Whether a job that was owned at `held_at` is certainly still owned."""
         since = get_running_loop().time() - self._doubt_seconds
         return held_at >= self._lapsed_at and self._heard_at >= since

@@ -31,39 +31,41 @@ from .output_store import ASKED_BYTES_MIN, bounded
 from .report_queue import ReportQueue
 from .running import Running
 
-SLICE_SECONDS = 0.005  # of jobs that do not wait; then results and heartbeats get their turn
+SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 
 
 class JobTasks(FunctionPort):
-    """What has begun here, or waits for its turn in a shared task."""
+    """The part of the runner that tracks attempts and runs them in asyncio tasks."""
 
     def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:
         super().__init__(outbox, lend)
         self.accepting = True
         self.finished_count = 0
         self._running: dict[Key, Running] = {}
-        self._stopping: dict[Key, Running] = {}  # what was told to stop and has not ended
+        self._stopping: dict[Key, Running] = {}  # attempts that were told to stop and still run
         self._endings = Endings(outbox)
-        self._variables = copy_context()  # what every job finds, whatever others have set
+        self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[Running] = deque()
-        self._spare: asyncio.Task[None] | None = None  # takes from the queue when its turn comes
+        # the next shared task, which is already scheduled
+        self._spare: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
-        # A payload with what it refers to, and what the cluster gets of a large output.
+        # `fill` resolves the references in a payload. `keep` stores a large output and returns its
+        # reference.
         self.fill: Callable[[Key, bytes], Awaitable[bytes]] | None = None
         self.keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None
 
     @property
     def running(self) -> dict[Key, Running]:
-        """By attempt. On the event loop's thread only."""
+        """The running attempts, by key. Use it only on the event loop's thread."""
         return self._running
 
     @property
     def running_count(self) -> int:
-        """From any thread."""
+        """The number of running attempts. Any thread may read it."""
         return len(self._running)
 
     def last_stop_at(self) -> float:
-        """When the last of what runs is out of time; 0 if nothing does."""
+        """Returns the latest deadline of the running attempts, or 0 if there are none."""
         return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
 
     def _run_alone(self, run: Running) -> None:
@@ -85,7 +87,7 @@ class JobTasks(FunctionPort):
         While anything is queued a spare task is scheduled, so this one may end at any time."""
         self._spare = None
         task, queue = cast(CommonTask, asyncio.current_task(self._loop)), self._queue
-        # What a task factory of the user's has made runs one job: it does not tell what is tied.
+        # A task from a user's task factory cannot report `is_tied`, so it runs only one job.
         slice_end = -math.inf
         if isinstance(task, CommonTask):
             slice_end, task.is_tied = self._loop.time() + SLICE_SECONDS, False
@@ -107,18 +109,19 @@ class JobTasks(FunctionPort):
             if spare is not self._spare:
                 executor.waits = True
                 return
-            try:  # whether the next job finds the task as this one did
+            try:  # Ends the task if the job has changed it.
                 if time() > slice_end or task.is_tied or variables != before:
                     return
-            except Exception:  # values of the user's that cannot be compared have been set
+            except Exception:  # The job has set values that cannot be compared.
                 return
 
     def _is_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
-        """The job has not raised it: its event loop is gone, and Python clears up behind it."""
+        """Whether the error is the garbage collector closing the coroutine after its loop has
+        ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
     async def _run(self, run: Running, get_context: GetContext | None = None) -> None:
-        """A shared task has already set `get_context` as the current job."""
+        """Runs one attempt and reports its end. A shared task has already set `get_context`."""
         if get_context is None:
             CURRENT.set(get_context := run.context)
         run.started = True
@@ -143,9 +146,9 @@ class JobTasks(FunctionPort):
         if forks.is_child:
             forks.end_child(error)
         error = error if run.made is None else await self.finish(run, error)
-        run.stop_at = 0.0  # telling of the end is no work of the job's: it is not out of time
+        run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.telling:
-            await self.costs.told(run.key)  # of a job that has ended nobody would take it
+            await self.costs.told(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.made is None else run.log_text()
             self._outbox.done(run.key, output, log, frees_slot=self.accepting)
@@ -154,13 +157,13 @@ class JobTasks(FunctionPort):
         if begun_at:
             self._endings.tell(run, error, self._loop.time() - begun_at)
         del self._running[run.key]
-        run.task = None  # which holds the variables, and they the run
+        run.task = None  # breaks a reference cycle
         self.finished_count += 1
         if self._changed is not None:
             self._changed.set()
 
     def _end_badly(self, run: Running, output: bytes | None, error: BaseException | None) -> None:
-        """It has failed, or was told to stop."""
+        """Reports an attempt that has failed or was stopped, and frees its slot."""
         if not run.settled:
             self._endings.settle(run, output, error)
         if run.stop_reason is not None:
@@ -181,7 +184,7 @@ class JobTasks(FunctionPort):
 
 
 async def _in_turn(work: Coroutine[Any, Any, None]) -> None:
-    """`asyncio.eager_task_factory` begins what it is given before it returns the task."""
+    """Delays `work`, because `asyncio.eager_task_factory` starts it before returning the task."""
     with closing(work):
         await asyncio.sleep(0)
         await work

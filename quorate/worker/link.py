@@ -1,4 +1,4 @@
-"""What a link between worker and cluster has to know and offer, whichever protocol it speaks."""
+"""The interface of a link, the worker's connection to the cluster by either protocol."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from .watchdog import Watchdog
 
 
 class LinkLost(Exception):
-    """The node is gone, silent, or no longer the leader; the next one has to be found."""
+    """The node is gone, silent or no longer the leader, so the worker must reconnect."""
 
 
 class KeyRefused(Exception):
-    """The cluster asks for a key, and this worker's is none that may run jobs."""
+    """The cluster requires an API key, and this worker has none that may run jobs."""
 
     def __init__(self, node: str) -> None:
         super().__init__(
@@ -29,7 +29,8 @@ class KeyRefused(Exception):
 
 @dataclass
 class Identity:
-    """Who the worker is; `worker_id` is given by the cluster and kept across reconnects."""
+    """The registration data of a worker. The cluster assigns `worker_id`, which survives
+    reconnects."""
 
     name: str
     slots: int
@@ -41,7 +42,7 @@ class Identity:
 
 @dataclass
 class LinkParts:
-    """Everything a link works with."""
+    """The parts of the worker that a link uses."""
 
     nodes: list[str]
     identity: Identity
@@ -60,7 +61,7 @@ class Link(Protocol):
         """Serves until `leave`, through any number of reconnects. WorkerRefused ends it."""
 
     async def leave(self) -> None:
-        """Deregisters; returns when the cluster has been told or cannot be."""
+        """Deregisters the worker. Returns when that is done or has failed."""
 
     def stop_taking(self) -> None:
         """Tells the cluster to send no more jobs."""

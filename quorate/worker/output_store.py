@@ -1,5 +1,7 @@
-"""Large outputs on their way through a worker: to the store, and into the payloads that refer to
-them. Nothing of it holds up the event loop."""
+"""Writes large outputs to the external store, and reads them into payloads that refer to them.
+
+All store access runs outside the event loop.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,15 @@ from .store_outage import AGAIN_SECONDS, StoreOutage
 
 logger = logging.getLogger("quorate.worker")
 
-MARKS = (SECRET_MARK, MARK, ORIGIN_MARK)  # what a worker takes out of payloads before jobs run
-ASKED_BYTES_MIN = 64 << 10  # the cluster keeps smaller ones of any job
+MARKS = (SECRET_MARK, MARK, ORIGIN_MARK)  # markers that a worker resolves before a job runs
+ASKED_BYTES_MIN = 64 << 10  # The cluster accepts smaller outputs from any job.
 LIMIT_BYTES = 1 << 20
-OUTPUT_BYTES_MAX = 4 << 20  # without a store: the cluster takes less of most jobs
-ANSWER_SECONDS = 10.0  # that the start of a worker waits for the store
+OUTPUT_BYTES_MAX = 4 << 20  # without a store; the cluster's limit is usually lower
+ANSWER_SECONDS = 10.0  # how long a starting worker waits for the store
 
 
 class OutputStore:
-    """Of one worker."""
+    """One worker's access to the store of large payloads and outputs."""
 
     def __init__(self, outputs: LargeOutputs, mask: Mask, secrets: SecretReader) -> None:
         self._outputs = outputs
@@ -38,7 +40,7 @@ class OutputStore:
         self._outage = StoreOutage()
 
     def sweeping(self) -> asyncio.Task[None]:
-        """Removes what nobody needs any more, until it is cancelled."""
+        """Starts a task that removes unreferenced files until it is cancelled."""
         return asyncio.get_running_loop().create_task(self._sweep())
 
     async def _sweep(self) -> None:
@@ -48,9 +50,9 @@ class OutputStore:
             await StoreSweeper(self._secrets.transport, self._outputs).run()
 
     async def fill(self, key: Key, payload: bytes) -> bytes:
-        """The payload with secrets and large outputs in place of references. Raises as
-        `LargeOutputs.fill`, but RetryLater when the store gives no answer."""
-        # Secrets come first: what a job has returned cannot ask for one.
+        """Replaces the references to secrets and large outputs in a payload. Raises the errors of
+        `LargeOutputs.fill`, or RetryLater if the store is unavailable."""
+        # Secrets are resolved first, so that a job's output cannot smuggle in a reference to one.
         payload = await self._secrets.fill(key, payload)
         if MARK not in payload:
             return payload
@@ -68,7 +70,7 @@ class OutputStore:
         return text
 
     async def keep(self, key: Key, output: bytes) -> bytes:
-        """What the cluster gets of an output: itself, or a reference."""
+        """Returns the output to report: the output itself, or a reference to it in the store."""
         if not self._outputs.address:
             return bounded(output)
         if len(output) <= (limit := await self._limit(key)).bytes:
@@ -80,10 +82,11 @@ class OutputStore:
         )
 
     async def _limit(self, key: Key) -> OutputLimitAnswer:
-        """It is larger where the cluster has to look into the output."""
+        """Asks for the job's output limit, which is higher if the cluster has to read the
+        output."""
         try:
             found = await self._secrets.transport.request("GET", f"/v1/jobs/{key[0]}/output-limit")
-        except NotFound:  # the nodes are older than this
+        except NotFound:  # The nodes are of an earlier release.
             return OutputLimitAnswer(LIMIT_BYTES)
         except Unavailable as error:
             raise RetryLater(AGAIN_SECONDS, error.message) from None
@@ -91,26 +94,27 @@ class OutputStore:
 
 
 async def require_store(outputs: LargeOutputs) -> None:
-    """At the start of a worker. Raises QuorateError for an address that cannot work. A store that
-    is down is a warning, as it may come back."""
+    """Checks the store when a worker starts. Raises QuorateError for an unusable address, and only
+    warns if the store is down."""
     if not outputs.address:
         return
     try:
         async with asyncio.timeout(ANSWER_SECONDS):
             await run_apart(outputs.require_writable)
     except (Unavailable, TimeoutError) as error:
-        told = str(error) or "their store gives no answer"
+        told = str(error) or "the store of large outputs gives no answer"
         logger.warning("%s; until then jobs that need it are tried again", told)
 
 
 def bounded(output: bytes) -> bytes:
-    """One that has to go to the cluster. Raises PayloadInvalid."""
+    """Returns an output that goes to the cluster directly. Raises PayloadInvalid if it is too
+    large."""
     if len(output) > OUTPUT_BYTES_MAX:
-        cure = "start the worker with --large-outputs, or return a reference"
-        raise _too_large(output, OUTPUT_BYTES_MAX, f": {cure}")
+        advice = "start the worker with --large-outputs, or return a reference"
+        raise _too_large(output, OUTPUT_BYTES_MAX, f": {advice}")
     return output
 
 
-def _too_large(output: bytes, bytes_max: int, cure: str = "") -> PayloadInvalid:
+def _too_large(output: bytes, bytes_max: int, advice: str = "") -> PayloadInvalid:
     told = f"the result has {len(output)} bytes of JSON; at most {bytes_max} are kept"
-    return PayloadInvalid(told + cure)
+    return PayloadInvalid(told + advice)

@@ -1,7 +1,7 @@
-"""What running jobs send to their readers, on its way to the node that leads.
+"""Sends the stream chunks (pieces) of running jobs to the leader.
 
-All that was sent since the last frame shares the next one. The last pieces of each job are kept, a
-minute longer than it runs, and said again to a node that has not heard them.
+Chunks are batched into frames. The latest chunks of each job are kept until a minute after its end,
+so that they can be resent to a new leader.
 """
 
 from __future__ import annotations
@@ -20,23 +20,24 @@ from .frames import Key
 
 FRAME_BYTES_MAX = 512 << 10
 PAUSE_SECONDS = 0.01  # between two frames
-PAUSE_FOR_EACH = 50e-6  # and as much longer for each job that sends
+PAUSE_FOR_EACH = 50e-6  # an extra pause for each streaming job
 KEPT_SECONDS = 60.0
 KEPT_BYTES_MAX = 64 << 20  # of jobs that have ended
 
 
 class PieceOutbox:
-    """On the event loop only, but for `of`; `wake` is set when there is something to take."""
+    """The outgoing chunks. Only `of` is thread-safe. It sets `wake` when chunks are due."""
 
     def __init__(self, wake: asyncio.Event) -> None:
         self.is_taken = False  # whether the node takes pieces
-        self.is_running: Callable[[Key], bool] = lambda key: False  # and may send more
+        # whether an attempt may still send
+        self.is_running: Callable[[Key], bool] = lambda key: False
         self._wake = wake
         self._by_key: dict[Key, Sending] = {}
         self._due: dict[Key, None] = {}
         self._unacked: dict[int, list[tuple[Sending, int]]] = {}
-        self._open: dict[Key, None] = {}  # have not ended, as far as is known here
-        self._ended: dict[Key, int] = {}  # with their bytes
+        self._open: dict[Key, None] = {}  # attempts that are not known to have ended
+        self._ended: dict[Key, int] = {}  # ended attempts, with their kept bytes
         self._next_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -45,14 +46,14 @@ class PieceOutbox:
 
     @property
     def is_owed(self) -> bool:
-        """The node has not answered for all it was sent."""
+        """Whether any frame is unacknowledged."""
         return bool(self._unacked)
 
     def find(self, key: Key) -> Sending | None:
         return self._by_key.get(key)
 
     def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> Sending:
-        """What this attempt sends; from any thread."""
+        """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
         found = self._by_key.get(key)
         if found is None:
             made = Sending(key[1], lambda _: on_loop(lambda: self._is_due(key)))
@@ -70,7 +71,7 @@ class PieceOutbox:
             self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
 
     def _take_due(self) -> dict[Key, None]:
-        """Attempts that have something to say, or have ended since."""
+        """Takes the attempts that have new chunks or have just ended."""
         for key in [key for key in self._open if not self.is_running(key)]:
             sending = self._by_key[key]
             sending.is_over = True
@@ -100,7 +101,8 @@ class PieceOutbox:
     def frames(
         self, mask: Callable[[bytes], bytes], next_number: Callable[[], int]
     ) -> Iterator[bytes]:
-        """All that was sent. `next_number` is that of a frame, which `ack` names."""
+        """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
+        receives."""
         items: list[tuple[object, ...]] = []
         said: list[tuple[Sending, int]] = []
         size = 0
@@ -131,17 +133,17 @@ class PieceOutbox:
         return encode(("pieces", number, items))
 
     def ack(self, number: int) -> None:
-        """The node has what this frame said."""
+        """Records that the node has acknowledged this frame."""
         for sending, last in self._unacked.pop(number, ()):
             sending.took(last)
 
     def take(self) -> list[tuple[Key, Sending]]:
-        """Attempts that have sent something since."""
+        """Takes the attempts that have new chunks or have just ended, with their buffers."""
         return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
 
     def say_again(self) -> None:
-        """The link is a new one: nobody knows what has arrived. Attempts that the node calls stale
-        are no exception: they may have ended, and only the acknowledgement was lost."""
+        """Marks all kept chunks as unsent after a reconnect. That includes attempts that the node
+        calls stale, because they may have ended with only the acknowledgement lost."""
         self._unacked = {}
         self._next_at = 0.0
         for key, sending in self._by_key.items():
@@ -150,7 +152,7 @@ class PieceOutbox:
 
 
 class PiecePoster:
-    """Says the same by requests, those of a job one after the other."""
+    """Sends chunks by HTTP requests, for the polling link. Each job has one request at a time."""
 
     def __init__(
         self,
@@ -164,14 +166,14 @@ class PiecePoster:
         self._under_way: dict[Key, asyncio.Task[None]] = {}
 
     def begin(self) -> None:
-        """With all that is new."""
+        """Starts sending all new chunks."""
         for key, sending in self._outbox.take():
             if key not in self._under_way:
                 posting = asyncio.get_running_loop().create_task(self._post(key, sending))
                 self._under_way[key] = posting
 
     async def end(self, key: Key) -> None:
-        """Returns when this attempt has nothing more to say: its result comes after."""
+        """Waits until the attempt's chunks are sent, because its result must follow them."""
         if (posting := self._under_way.get(key)) is not None:
             await posting
 

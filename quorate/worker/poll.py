@@ -1,7 +1,7 @@
-"""The long-poll twin of the stream: plain HTTP requests, for proxies that break WebSockets.
+"""The long-polling link, which uses plain HTTP requests for proxies that break WebSockets.
 
-Any node answers, so it needs no leader; every result is one request, repeated until a node has
-answered for it. Slower by design: use the stream where it works.
+Any node can answer, so it does not need to find the leader. Each result is one request, which is
+repeated until a node answers. This is slower than the stream.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ logger = logging.getLogger("quorate.worker")
 
 POLL_SECONDS = 10.0
 POLL_JOBS_MAX = 1000
-PAUSE_SECONDS = 0.5  # after an answer that makes no sense, so that nothing spins
-DENIED_PAUSE_SECONDS = 2.0  # until the key is shown again that was not good before
+PAUSE_SECONDS = 0.5  # after an error, to avoid a busy loop
+DENIED_PAUSE_SECONDS = 2.0  # before a refused key is tried again
 REPORTS_AT_ONCE = 16
 NOTHING = msgspec.Raw(b"null")
-VERBS = {  # by what is said
+VERBS = {  # the last path segment, by request type
     CompleteRequest: "complete",
     FailRequest: "fail",
     ReleaseRequest: "release",
@@ -77,7 +77,7 @@ Report = Ending | CheckpointRequest | ProgressRequest | LogRequest
 
 
 def _assignment(job: AssignmentAnswer) -> Assignment:
-    """The same job as the stream would push it."""
+    """Converts a polled job to the form in which the stream delivers it."""
     payload = bytes(job.payload)
     payload = given(payload) if job.has_payload else payload
     return Assignment(
@@ -95,7 +95,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
 
 
 class PollLink:
-    """One worker that asks for its jobs."""
+    """A `Link` that polls for jobs over HTTP."""
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
@@ -113,11 +113,11 @@ class PollLink:
         self._reporting: set[asyncio.Task[None]] = set()
         self._registering = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
-        self._tells_overruns = True
+        self._reports_overruns = True
         self._beats_early = asyncio.Event()
 
     async def run(self) -> None:
-        """See Link."""
+        """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
         await self._register()
         self._parts.outbox.restart((), 0)
         loop = asyncio.get_running_loop()
@@ -139,32 +139,32 @@ class PollLink:
                 await self._transport.close()
 
     def stop_taking(self) -> None:
-        """See Link."""
+        """Stops polling for jobs."""
         self._draining.set()
 
     async def leave(self) -> None:
-        """See Link."""
+        """Deregisters the worker and ends `run`."""
         worker_id, self._parts.identity.worker_id = self._parts.identity.worker_id, None
         self._transport.retry_seconds = 3.0
         try:
             if worker_id is not None:
                 await self._transport.request("DELETE", f"/v1/workers/{worker_id}")
         except QuorateError as error:
-            logger.warning("left without a goodbye: %s", error)
+            logger.warning("left without a goodbye, as the worker could not deregister: %s", error)
         for part in self._loops:
             part.cancel()
 
     async def _forever(self, step: Any) -> None:
-        """Repeats one duty through every failure but a final refusal."""
+        """Repeats `step` forever, despite any error other than WorkerRefused."""
         while True:
             try:
                 await step()
             except NotFound:
-                await self._register()  # forgotten after a long silence
+                await self._register()  # The cluster dropped the worker after a long silence.
             except WorkerRefused:
                 raise
             except Unavailable:
-                await asyncio.sleep(PAUSE_SECONDS)  # the transport has said why
+                await asyncio.sleep(PAUSE_SECONDS)  # The transport has logged the reason.
             except AccessDenied as error:
                 self._trouble.met(error.message)  # jobs still run, and a key can be renewed
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
@@ -177,7 +177,7 @@ class PollLink:
         before = identity.worker_id
         async with self._registering:
             if identity.worker_id != before:
-                return  # another duty was faster
+                return  # Another loop has registered already.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
                 tasks=identity.tasks, labels=identity.labels,
@@ -236,8 +236,8 @@ class PollLink:
         finally:
             draining.cancel()
             if not asking.done():
-                # Jobs that were assigned to this very request come back by our next heartbeat,
-                # which does not name them, or by our leaving.
+                # If jobs were assigned to this request, the cluster takes them back when the next
+                # heartbeat omits them, or when the worker deregisters.
                 asking.cancel()
         if asking.done() and not asking.cancelled():
             polled = read(asking.result().body, PollAnswer)
@@ -250,7 +250,7 @@ class PollLink:
         self._beats_early.clear()
         runner, outbox = self._parts.runner, self._parts.outbox
         held = dict.fromkeys([*runner.running, *outbox.held])
-        over = outbox.overrunning if self._tells_overruns else ()
+        over = outbox.overrunning if self._reports_overruns else ()
         body = HeartbeatRequest(
             running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
             over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in over],
@@ -263,7 +263,7 @@ class PollLink:
         except ValidationError:
             if not body.over:
                 raise
-            self._tells_overruns = False  # a node of an earlier release
+            self._reports_overruns = False  # a node of an earlier release
             return
         self._trouble.over()
         beat = read(response.body, HeartbeatAnswer)
@@ -299,9 +299,9 @@ class PollLink:
             await self._reports.acquire()
             shown = ProgressRequest(attempt, fraction=fraction, message=message)
             self._spawn(self._report_live(job_id, shown))
-        for (job_id, attempt), said_now in lines.items():
+        for (job_id, attempt), log_fields in lines.items():
             await self._reports.acquire()
-            self._spawn(self._report_live(job_id, LogRequest(**said_now, attempt=attempt)))
+            self._spawn(self._report_live(job_id, LogRequest(**log_fields, attempt=attempt)))
 
     def _spawn(self, work: Any) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -313,7 +313,7 @@ class PollLink:
         self._reports.release()
 
     async def _report_one(self, result: Result) -> None:
-        """Says one result until some node has answered for it."""
+        """Sends one result, and retries until a node has answered."""
         await self._pieces.end(result.key)
         whole = report = self._measured(
             _report_of(result, self._parts.identity.worker_id), result.key
@@ -322,16 +322,17 @@ class PollLink:
             try:
                 await self._put(result.key[0], report)
             except Unavailable as error:
-                logger.info("result of job %s waits: %s", result.key[0], error)
+                logger.info("the result of job %s is not delivered yet: %s", result.key[0], error)
                 continue
             except AccessDenied as error:
-                self._trouble.met(error.message)  # the key has ended, not what the job has done
+                # The key has expired, but the result is still valid.
+                self._trouble.met(error.message)
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 continue
             except (Conflict, NotFound):
                 pass  # another attempt holds the job by now, or it is gone
             except QuorateError as error:
-                plain = _as_at_first(report)
+                plain = _for_first_release(report)
                 if isinstance(error, ValidationError) and plain != report:
                     report = plain
                     continue
@@ -357,7 +358,7 @@ class PollLink:
         )
 
     async def _report_live(self, job_id: int, report: Report) -> None:
-        """What is shown while the job runs. It may be lost."""
+        """Sends a checkpoint, progress report or log line. A failure is ignored."""
         try:
             await self._put(job_id, report)
         except QuorateError as error:
@@ -373,7 +374,7 @@ class PollLink:
 
 
 def _refused(completion: CompleteRequest, error: QuorateError) -> FailRequest:
-    """What is said instead of a success that the cluster does not keep."""
+    """Returns the failure that is reported in place of a result that the cluster has refused."""
     return FailRequest(
         str(error),
         attempt=completion.attempt,
@@ -403,8 +404,8 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
     )
 
 
-def _as_at_first(report: Ending) -> Ending:
-    """Without the fields that a node of the first release refuses."""
+def _for_first_release(report: Ending) -> Ending:
+    """Returns the report without the fields that a node of the first release refuses."""
     unknown = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
     report = replace(report, **dict.fromkeys(unknown))
     if isinstance(report, CompleteRequest):

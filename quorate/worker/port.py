@@ -1,4 +1,4 @@
-"""What running jobs say to their worker, from whichever thread they run in."""
+"""`JobPort`, which receives the reports of running jobs from any thread."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ logger = logging.getLogger("quorate.worker")
 
 
 class JobPort:
-    """Lives on the worker's loop; `lend` is told how many slots are not needed for a while."""
+    """The worker's implementation of a Context's `Port`. It lives on the event loop, and calls
+    `lend` when waiting jobs free or reclaim slots."""
 
     def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:
         self.worker_id = self.trace_seed = ""
@@ -31,7 +32,7 @@ class JobPort:
         self.event_loop = self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._lend = lend
-        self._waiting: dict[Key, int] = {}  # jobs that wait for others, each for so many
+        self._waiting: dict[Key, int] = {}  # the number of open waits of each waiting job
         self._waits_since: dict[Key, float] = {}
 
     def report_progress(
@@ -41,20 +42,21 @@ class JobPort:
         self._on_loop(lambda: self._outbox.progress(context.key, fraction, message))
 
     def save_checkpoint(self, context: Context, state: bytes) -> None:
-        """Queues how far the job has come; from any thread."""
+        """Queues a checkpoint; from any thread."""
         self._on_loop(lambda: self._outbox.checkpoint(context.key, state))
 
     def hurry_checkpoint(self) -> None:
-        """It belongs to what is in the log, so they are to arrive together."""
+        """Sends the checkpoints at once, so that they arrive with the log lines that they belong
+        to."""
         self._on_loop(self._outbox.checkpoints.hurry)
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
-        """Tells what the job has cost; from any thread."""
+        """Reports the job's actual cost; from any thread."""
         if (costs := self.costs) is not None:
             self._on_loop(lambda: costs.tell(context.key, name, amount))
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
-        """Queues what the attempt has used, just before its end; from any thread."""
+        """Queues the attempt's resource usage, just before its end; from any thread."""
         self._on_loop(lambda: self._outbox.measures.put(context.key, cpu_us, memory_bytes))
 
     def report_log(self, context: Context, text: str) -> None:
@@ -62,8 +64,8 @@ class JobPort:
         self._on_loop(lambda: self._outbox.log(context.key, text))
 
     def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
-        """Queues a piece; from any thread. A thread waits here while there is no room, who is on
-        the loop by what he gets."""
+        """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the
+        event loop gets an awaitable."""
         sending = self._outbox.pieces.of(context.key, self._on_loop)
         sending.put(step, text)
         if sending.has_room:
@@ -77,13 +79,13 @@ class JobPort:
         return self._outbox.pieces.find(context.key)
 
     def report_waiting(self, context: Context, more: int) -> None:
-        """A job waits for one more (or, with -1, one fewer) other job. Meanwhile its slot is free:
-        these may need it."""
+        """Counts a wait that begins (+1) or ends (-1). A waiting job frees its slot, because the
+        jobs that it waits for may need it."""
         self._on_loop(lambda: self._wait(context.key, more))
 
     @property
     def is_crowded(self) -> bool:
-        """From any thread."""
+        """Whether at least CROWD jobs are waiting. Any thread may read it."""
         return len(self._waiting) >= CROWD
 
     def _wait(self, key: Key, more: int) -> None:
@@ -97,8 +99,8 @@ class JobPort:
         after = len(self._waiting)
         if before == WAITING_MAX < after:
             logger.warning(
-                "%d jobs wait here for others; further ones keep their slots meanwhile, so all may "
-                "wait for ever. A workflow holds no slots",
+                "%d jobs wait here for others. Further waiting jobs keep their slots, "
+                "which can cause a deadlock. Use a workflow, which holds no slots",
                 before,
             )
         if change := min(after, WAITING_MAX) - min(before, WAITING_MAX):

@@ -1,7 +1,7 @@
-"""Everything the worker still has to say, and every result that is not yet acknowledged.
+"""The queue of a worker's outgoing reports, including all unacknowledged results.
 
-A result leaves this place only when the cluster has committed (or refused) it; after a lost link
-all of them are said again, fenced by their attempt. Runs on the event loop only.
+A result is removed only when the cluster has committed or refused it. After a reconnect all results
+are resent, and their attempt numbers fence out stale ones. Use it only on the event loop.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ class Result(NamedTuple):
 
 
 def _text_bytes(item: Item) -> int:
-    """What makes an item large: output, message, log."""
+    """Returns the size of the item's output, message and log."""
     return sum(len(value) for value in item[2:] if isinstance(value, (str, bytes)))
 
 
 def _completed(seq: int, items: list[Item], credit: int) -> bytes:
-    """Successes in columns; one that is empty for all of them is left out."""
+    """Encodes successes as a columnar frame. A column that is empty for all of them is left out."""
     job_ids, attempts, *texts = zip(*items, strict=True)
     outputs, logs = texts or ((), ())
     filled = (outputs if any(outputs) else None, logs if any(logs) else None)
@@ -58,19 +58,19 @@ def _completed(seq: int, items: list[Item], credit: int) -> bytes:
 
 
 def _queues() -> dict[str, list[Item]]:
-    """By what is said. `plain`: successes without output and log, of which only the keys are kept,
-    as most are."""
+    """Returns empty queues by kind of result. `plain` holds only the keys of successes without
+    output or log, which are the most common."""
     return {"plain": [], "done": [], "failed": [], "released": []}
 
 
 class ReportQueue:
-    """Results, credits and reports on their way out."""
+    """Buffers results, credit, progress and logs until a link sends them."""
 
     def __init__(self, *, has_price: bool = False) -> None:
         self.wake = asyncio.Event()
         self.columns = False  # whether the node reads successes in columns
         self.held: set[Key] = set()  # results that are not acknowledged yet
-        self.mask = Mask()  # of all secrets that jobs here were given
+        self.mask = Mask()  # hides all secrets that this worker's jobs have received
         hide_in_records(self.mask)
         self._queued = _queues()
         self._text_bytes = 0
@@ -78,21 +78,21 @@ class ReportQueue:
         self._seq = 0
         self._unacked: dict[int, tuple[str, list[Item]]] = {}
         self._progress: dict[Key, Progress] = {}
-        self._log: list[Item] = []  # job_id, attempt, text, and True if that is all of it
+        self._log: list[Item] = []  # job_id, attempt, text, and True if it is the whole log
         self._log_chars = 0
         self._report_timer: asyncio.TimerHandle | None = None
         self.checkpoints = CheckpointOutbox(self.wake)
-        self.takes_checkpoints = False  # whether the node does
+        self.takes_checkpoints = False  # whether the node supports checkpoints
         self.pieces = PieceOutbox(self.wake)
         self.measures = MeasureOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
-        self.overrunning: set[Key] = set()  # told to stop, and still at work
-        self._overruns_told = True
+        self.overrunning: set[Key] = set()  # told to stop, but still running
+        self._overruns_reported = True
         self._emptied: asyncio.Event | None = None
 
     @property
     def is_owed(self) -> bool:
-        """Results were sent and are not acknowledged."""
+        """Whether any sent frame is unacknowledged."""
         return bool(self._unacked) or self.pieces.is_owed or self.steps.is_owed
 
     # -- filling -------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class ReportQueue:
     def done(
         self, key: Key, output: bytes | None, log: str | None, *, frees_slot: bool = False
     ) -> None:
-        """A job completed. Most give nothing back, so this looks no further than it must."""
+        """Queues a success, with a fast path for jobs without output or log."""
         self._credit += frees_slot
         if output is None and log is None:
             if not (queued := self._queued["plain"]):
@@ -134,8 +134,8 @@ class ReportQueue:
         *,
         postpones: bool = False,
     ) -> None:
-        """An attempt failed; a retry is of use after `retry_after_ms`. With `postpones` it is only
-        too early."""
+        """Queues a failure. `retry_after_ms` is the requested retry delay. With `postpones`, the
+        job is deferred and no failure is counted."""
         log = None if log is None else safe(self.mask(log))
         item: Item = (*key, safe(error_type), safe(self.mask(message)), retryable, log)
         if postpones:
@@ -145,7 +145,7 @@ class ReportQueue:
         self._add("failed", item, key)
 
     def released(self, key: Key) -> None:
-        """An attempt is handed back unfinished."""
+        """Queues the return of an unfinished attempt to the cluster."""
         self._add("released", key, key)
 
     def _add(self, kind: str, item: Item, key: Key) -> None:
@@ -155,39 +155,40 @@ class ReportQueue:
         self.wake.set()
 
     def overrun(self, key: Key) -> None:
-        """The attempt goes on although it was told to stop: no other one may begin beside it."""
+        """Reports that an attempt keeps running after its stop, so that no retry starts beside
+        it."""
         self.overrunning.add(key)
-        self._overruns_told = False
+        self._overruns_reported = False
         self.wake.set()
 
     def ended(self, key: Key) -> None:
-        """It has stopped; what was said to go on after its time does so no more."""
+        """Notes that a stopped attempt has ended, and withdraws its overrun report."""
         if key in self.overrunning:
             self.overrunning.discard(key)
-            self._overruns_told = False
+            self._overruns_reported = False
             self.wake.set()
         if key not in self.held:
             self.checkpoints.forget((key,))
             self.measures.forget((key,))
 
     def credit(self, count: int) -> None:
-        """`count` slots became free; or, below 0, as many of the next ones that do are needed
-        here."""
+        """Grants credit for `count` free slots. A negative count is deducted from later credit."""
         if not self._credit:
             self.wake.set()
         self._credit += count
 
     def progress(self, key: Key, fraction: float | None, message: str | None) -> None:
-        """The latest report of a job replaces the one before."""
+        """Queues a progress report, which replaces the job's previous one."""
         self._progress[key] = (fraction, None if message is None else safe(self.mask(message)))
         self._arm_reports()
 
     def checkpoint(self, key: Key, state: bytes) -> None:
-        """How far the job has come."""
+        """Queues a checkpoint, with secrets masked."""
         self.checkpoints.put(key, self.mask.json(state) if state else state)
 
     def log(self, key: Key, text: str) -> None:
-        """A live log line. A flood is cut here; the durable log keeps its end anyway."""
+        """Queues a live log line. Excess lines are dropped, but the durable log still keeps its
+        end."""
         text = safe(self.mask(text)[-LOG_BYTES_MAX:])
         self._log_chars += len(text) + ITEM_OVERHEAD_BYTES
         if self._log_chars > LIVE_LOG_CHARS_MAX:
@@ -196,7 +197,7 @@ class ReportQueue:
         self._arm_reports()
 
     def log_again(self, texts: Mapping[Key, str]) -> None:
-        """All that these attempts have said so far, for a node that has not heard it."""
+        """Queues the whole logs of these attempts, for a node that has not received them."""
         later = [item for item in self._log if _key_of(item) not in texts]
         self._log = [(*key, safe(self.mask(text)), True) for key, text in texts.items()] + later
         if texts:
@@ -210,27 +211,27 @@ class ReportQueue:
     # -- emptying: the stream ------------------------------------------------------------------
 
     def frames(self) -> list[bytes]:
-        """Everything queued as encoded frames; results stay held until `ack`."""
+        """Returns everything queued as encoded frames. Results stay held until `ack`."""
         self.wake.clear()
         frames = [*self.steps.frames(self._next_number)] if self.steps.has_news else []
         if self.checkpoints and self.takes_checkpoints:
-            said = self.checkpoints.take(self.held)
-            for start in range(0, len(said), CHECKPOINTS_AT_ONCE):
-                frames.append(encode(("checkpoint", said[start : start + CHECKPOINTS_AT_ONCE])))
+            pending = self.checkpoints.take(self.held)
+            for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):
+                frames.append(encode(("checkpoint", pending[start : start + CHECKPOINTS_AT_ONCE])))
         if self.measures:
             frames += self.measures.frames()
         if self.pieces:
             frames += self.pieces.frames(self.mask.json, self._next_number)
         self._add_results(frames)
-        if not self._overruns_told:
-            self._overruns_told = True
+        if not self._overruns_reported:
+            self._overruns_reported = True
             frames.append(encode(("over", list(self.overrunning))))
         if self._report_timer is not None:
             frames += self._report_frames()
         return frames
 
     def _add_results(self, frames: list[bytes]) -> None:
-        """The first frame of them tells the credit, too."""
+        """Appends the result frames. The first of them also carries the credit."""
         self._join_plain(if_alone=not self.columns)
         credit, self._credit = max(self._credit, 0), min(self._credit, 0)
         for kind, queued in self._queued.items():
@@ -250,7 +251,7 @@ class ReportQueue:
             frames.append(encode(("credit", credit)))
 
     def _join_plain(self, *, if_alone: bool) -> None:
-        """To other successes, so that all go in one frame."""
+        """Merges the plain successes with the other successes, so that they share a frame."""
         if if_alone or self._queued["done"]:
             self._queued["done"] += [(*key, None, None) for key in self._queued["plain"]]
             self._queued["plain"] = []
@@ -275,7 +276,7 @@ class ReportQueue:
         yield chunk
 
     def _report_frames(self) -> list[bytes]:
-        """Progress and log, if their interval is over or something else is sent anyway."""
+        """Returns the progress and log frames."""
         frames = []
         if self._progress:
             reports = [(*key, *report) for key, report in self._progress.items()]
@@ -295,7 +296,7 @@ class ReportQueue:
         return frames
 
     def ack(self, seq: int) -> None:
-        """The results of frame `seq` are the cluster's now."""
+        """Releases the results of frame `seq`, which the cluster has acknowledged."""
         frame = self._unacked.pop(seq, None)
         if frame is not None:
             kind, items = frame
@@ -309,9 +310,9 @@ class ReportQueue:
             self.pieces.ack(seq)
 
     def restart(self, stale: Iterable[Key], credit: int) -> None:
-        """A new link: queue every unacknowledged result again, except those that are stale.
+        """Queues all unacknowledged results again after a reconnect, except the stale ones.
 
-        `credit` replaces what was granted before: a new node counts from nothing.
+        `credit` replaces all earlier credit, because a new node starts counting at zero.
         """
         queued = _queues()
         for kind, items in self._unacked.values():
@@ -332,20 +333,21 @@ class ReportQueue:
         self.measures.forget(gone)
         self.measures.say_again()
         self.pieces.say_again()
-        self._overruns_told = not self.overrunning
+        self._overruns_reported = not self.overrunning
         self.wake.set()
         self._check_empty()
 
     # -- emptying: the long-poll twin ----------------------------------------------------------
 
     def take_overruns(self) -> bool:
-        """Whether other attempts than before go on after their time. The cluster has to hear of it
-        soon, or others begin beside them."""
-        are_others, self._overruns_told = not self._overruns_told, True
+        """Whether the set of overrunning attempts has changed. The cluster must learn that soon, or
+        it starts retries beside them."""
+        are_others, self._overruns_reported = not self._overruns_reported, True
         return are_others
 
     def take(self) -> tuple[list[Result], dict[Key, Progress], dict[Key, dict[str, Any]]]:
-        """Queued results, progress and live log, one by one; a result is held until `settle`."""
+        """Takes the queued results, progress and log lines for polling. A result is held until
+        `settle`."""
         self.wake.clear()
         self._join_plain(if_alone=True)
         taken = [Result(kind, item) for kind, items in self._queued.items() for item in items]
@@ -354,9 +356,9 @@ class ReportQueue:
         progress, self._progress = self._progress, {}
         lines: dict[Key, dict[str, Any]] = {}
         for job_id, attempt, text, *is_all in self._log:
-            said = lines.get((job_id, attempt))
-            if said is not None:
-                said["text"] += f"\n{text}"
+            pending = lines.get((job_id, attempt))
+            if pending is not None:
+                pending["text"] += f"\n{text}"
             else:
                 lines[job_id, attempt] = {"text": text, **({"is_all": True} if is_all else {})}
         self._log, self._log_chars = [], 0
@@ -366,7 +368,7 @@ class ReportQueue:
         return taken, progress, lines
 
     def settle(self, key: Key) -> None:
-        """The cluster has answered for this result."""
+        """Releases a result for which the cluster has answered."""
         self.held.discard(key)
         self.checkpoints.forget((key,))
         self.measures.forget((key,))

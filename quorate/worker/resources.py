@@ -1,4 +1,5 @@
-"""What a worker is and has, as the cluster reads it: labels like `resource.gpu`."""
+"""Builds the labels that describe a worker's resources, release and price, such as
+`resource.gpu`."""
 
 from __future__ import annotations
 
@@ -13,14 +14,14 @@ from ..wire.parsing.releases import ANY, RELEASE, SAME
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000
-OFF_PEAK = "price.hours"  # in which the price holds; only the worker itself reads it
+OFF_PEAK = "price.hours"  # The hours in which the price applies. Only the worker reads it.
 
 _CLOCK = r"(?:(?:[01]\d|2[0-3]):[0-5]\d|24:00)"
 _HOURS = re.compile(f"{_CLOCK}-{_CLOCK}", re.ASCII)
 
 
 def resource_labels(resources: Mapping[str, float]) -> dict[str, str]:
-    """Raises ValueError for what is no amount."""
+    """Returns the labels for these resources. Raises ValueError for an invalid amount."""
     for name, amount in resources.items():
         if not name or not math.isfinite(amount) or not 0 <= amount <= AMOUNT_MAX:
             raise ValueError(f"resource {name!r} takes 0 to {AMOUNT_MAX}, not {amount!r}")
@@ -31,9 +32,12 @@ def resource_labels(resources: Mapping[str, float]) -> dict[str, str]:
 
 
 def release_labels(release: str | None) -> dict[str, str]:
-    """Those of a worker; None: it has the release of its process. Raises ValueError."""
+    """Returns the release label. None selects the release of this process. Raises ValueError."""
     if release in (ANY, SAME):
-        raise ValueError(f"release {release!r} is none: write a commit or a version, as 4f2c")
+        raise ValueError(
+            f"{release!r} is reserved and cannot be a worker's release: write a commit or a "
+            "version, such as 4f2c"
+        )
     own = own_release() if release is None else release
     return {RELEASE: require_release(own)} if own else {}
 
@@ -46,7 +50,7 @@ def price_labels(
     workers: int,
     protocol: str,
 ) -> dict[str, str]:
-    """Those of each of so many workers in one process, which share its price. Raises ValueError."""
+    """Returns the price labels for each of `workers` that share a process. Raises ValueError."""
     if regular_price is not None:
         _require_discount(price, regular_price, preemptible, off_peak is not None)
     prices = {PRICE: price, REGULAR_PRICE: regular_price}
@@ -58,10 +62,10 @@ def price_labels(
     if off_peak is not None:
         if _hours(off_peak) is None:
             raise ValueError(
-                f"off-peak hours {off_peak!r}: write from when to when, as 22:00-06:00"
+                f"off-peak hours {off_peak!r}: write a start and an end time, such as 22:00-06:00"
             )
         if regular_price is None:
-            raise ValueError("off-peak hours need the price of the others: add --regular-price")
+            raise ValueError("off-peak hours need a price for the other hours: add --regular-price")
         if protocol == "poll":
             raise ValueError("a worker that polls cannot change its price: use --protocol stream")
         labels[OFF_PEAK] = off_peak
@@ -69,16 +73,19 @@ def price_labels(
 
 
 def _require_discount(price: str | None, regular: str, preemptible: bool, off_peak: bool) -> None:
-    """The report books a saving by its cause, so there has to be exactly one."""
+    """Requires exactly one cause for a discount, because the cost report groups savings by
+    cause."""
     if price is None:
-        raise ValueError("a regular price says nothing without the price that is paid: add --price")
+        raise ValueError("a regular price needs the price that is actually paid: add --price")
     if require_price(regular) < require_price(price):
         raise ValueError(
-            f"the regular price {regular} is below the price {price}, which is the one with the "
-            "discount: swap them, or leave --regular-price away"
+            f"the regular price {regular} is below the price {price}, which is the "
+            "discounted one: swap them, or omit --regular-price"
         )
     if preemptible and off_peak:
-        raise ValueError("a discount is for --preemptible or for --off-peak hours: leave one away")
+        raise ValueError(
+            "a discount applies to either --preemptible or --off-peak hours: omit one of them"
+        )
     if not preemptible and not off_peak:
         raise ValueError(
             "a regular price needs the cause of the discount: add --preemptible or --off-peak "
@@ -87,7 +94,7 @@ def _require_discount(price: str | None, regular: str, preemptible: bool, off_pe
 
 
 def labels_now(labels: dict[str, str]) -> dict[str, str]:
-    """Outside of its off-peak hours a worker costs the regular price, and saves nothing."""
+    """Returns the current labels. Outside the off-peak hours, the price is the regular price."""
     hours = _hours(labels[OFF_PEAK]) if OFF_PEAK in labels else None
     if hours is None or REGULAR_PRICE not in labels:
         return labels
@@ -97,12 +104,12 @@ def labels_now(labels: dict[str, str]) -> dict[str, str]:
 
 
 def time_of_day() -> time:
-    """In the time zone of this machine."""
+    """Returns the time of day in this machine's time zone."""
     return datetime.now().astimezone().time()
 
 
 def _hours(text: str) -> tuple[time, time] | None:
-    """From when to when; None for a text that does not say."""
+    """Parses a range such as 22:00-06:00. Returns None if it is invalid."""
     if _HOURS.fullmatch(text) is None:
         return None
     start, end = map(time.fromisoformat, text.replace("24:00", "00:00").split("-"))

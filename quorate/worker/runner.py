@@ -1,6 +1,7 @@
-"""Runs assignments in slots and turns every end of a job into exactly one result.
+"""Runs assigned jobs in slots, and turns the end of each attempt into at most one result.
 
-Timeouts are one sweep over what runs, not a timer per job. Knows no network.
+One periodic sweep enforces all timeouts, instead of a timer per job. The runner does no network
+I/O.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from .running import CANCELLED, RELEASED, STALE, STOPPED, TIMEOUT, TOLD, Kind, R
 logger = logging.getLogger("quorate.worker")
 
 SWEEP_SECONDS = 0.05  # precision of timeouts
-COOPERATIVE_SECONDS = 2.0  # for a job that waits for its cancellation to end by itself
-STUBBORN_SECONDS = 5.0  # between two tries to end what does not obey
-HUNG_SECONDS = 30.0  # after the stop: it will not end by itself any more
+COOPERATIVE_SECONDS = 2.0  # how long a job that was asked to stop has before it is interrupted
+STUBBORN_SECONDS = 5.0  # between further interruptions
+HUNG_SECONDS = 30.0  # A job that still runs so long after its stop counts as hung.
 BLOCKED_SECONDS = 1.0
-HAND_OVER_SECONDS = 2.0  # so long may the loop be blocked until others get what has not begun
+HAND_OVER_SECONDS = 2.0  # If the loop is blocked so long, unstarted jobs are handed back.
 
 
 class Runner(JobTasks):
-    """The slots of one worker. It is the port of every Context it makes."""
+    """Manages the slots of one worker. It is the `Port` of every Context that it creates."""
 
     def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
         super().__init__(outbox, self.lend)
@@ -41,25 +42,26 @@ class Runner(JobTasks):
         self._telling = set()
         outbox.pieces.is_running = lambda key: key in self.running
         self._lent = 0
-        self._next_stop_at = math.inf  # no timeout ends before
+        self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
         self._sweep_due = 0.0
         self._sweeper: asyncio.TimerHandle | None = None
         self._alarm: LoopAlarm | None = None
         self._hand_over: Callable[[list[Key]], None] = lambda keys: None
-        self._blocker = ""  # the name of the task that the alarm has found holding up the loop
+        self._blocker = ""  # the name of the task that the alarm found blocking the loop
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[Running], None] = self.abandon
-        self.works_until: Callable[[float], None] = lambda _: None  # hears how long jobs may run
+        self.works_until: Callable[[float], None] = lambda _: None  # receives new deadlines
 
     def guard_loop(self, hand_over: Callable[[list[Key]], None]) -> None:
-        """From now on coroutines end in time even if they block the loop, and `hand_over` hears of
-        attempts that cannot begin meanwhile. Main thread only."""
+        """Enforces timeouts even on coroutines that block the loop. `hand_over` receives the
+        attempts that cannot start meanwhile. Call it on the main thread."""
         self._hand_over = hand_over
         self._alarm = LoopAlarm(self._is_out_of_time)
 
     def _is_out_of_time(self, task: asyncio.Task[None]) -> bool:
-        """Asked again and again while this task blocks the loop."""
+        """Whether the task's job has timed out. The alarm calls it while the task blocks the
+        loop."""
         now = self._loop.time()
         if now - self._sweep_due > HAND_OVER_SECONDS:
             self._give_away_waiting()
@@ -73,7 +75,7 @@ class Runner(JobTasks):
         return False
 
     def _give_away_waiting(self) -> None:
-        """Others may be idle. When the loop turns again, these end before their first step."""
+        """Hands back the unstarted jobs for other workers. They end here without running."""
         waiting = [run for run in self.running.values() if not (run.started or run.stop_reason)]
         for run in waiting:
             self._begin_stop(run, RELEASED)
@@ -84,11 +86,11 @@ class Runner(JobTasks):
 
     @property
     def free_slots(self) -> int:
-        """How many more jobs may come. Below 0: a slot that was lent is needed back, and taken."""
+        """How many more jobs fit. It is negative if waiting jobs have resumed in reused slots."""
         return self.slots - self.running_count + self._lent if self.accepting else 0
 
     def lend(self, count: int) -> None:
-        """So many running jobs more take no slot; below 0: fewer."""
+        """Frees `count` slots of running jobs that are waiting. A negative count reclaims slots."""
         self._lent += count
         if self.accepting:
             self._outbox.credit(count)
@@ -96,17 +98,17 @@ class Runner(JobTasks):
             self._changed.set()
 
     def start(self, jobs: Sequence[Assignment]) -> None:
-        """Starts every job; one that is here already is ignored and its credit returned."""
+        """Starts these jobs. A duplicate is ignored, and its credit is returned."""
         for job in jobs:
             only = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
             self._queue_up(job, *only, job.checkpoint, job.has_steps)
-        self._set_off()
+        self._schedule()
 
     def start_like(self, jobs: Like) -> None:
-        """The same for jobs of one kind."""
+        """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
         self._queue_up(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
-        self._set_off()
+        self._schedule()
 
     def _queue_up(
         self,
@@ -122,7 +124,7 @@ class Runner(JobTasks):
         if executor is None:
             self._refuse_unknown([*keys], like.name)
             return
-        # On the loop's clock; the wall clock's deadline is in the timeout already.
+        # The timeout already accounts for the job's deadline, so the wall clock is not needed.
         timeout_ms = like.timeout_ms
         if executor.fallback_timeout_ms and timeout_ms >= NO_TIMEOUT_SECONDS * 1000:
             timeout_ms = executor.fallback_timeout_ms
@@ -143,7 +145,7 @@ class Runner(JobTasks):
             running[key] = run
             launch(run)
 
-    def _set_off(self) -> None:
+    def _schedule(self) -> None:
         if self._queue and self._spare is None:
             self._spare = self._new_spare()
         if self._sweeper is None and self._running:
@@ -162,12 +164,12 @@ class Runner(JobTasks):
     # -- stopping ------------------------------------------------------------------------------
 
     def cancel(self, keys: Iterable[Sequence[int]]) -> None:
-        """The cluster cancelled these: stop them, no result is wanted."""
+        """Stops attempts that the cluster has cancelled. They report no result."""
         self._stop_keys(keys, CANCELLED)
 
     def stop(self, keys: Iterable[Sequence[int]], may_finish: Iterable[Sequence[int]] = ()) -> None:
-        """The cluster wants these to end and to say how; a result counts if there is one. Plain
-        functions in `may_finish` are not interrupted, because only a completed call is undone."""
+        """Stops these attempts, which still report how they ended. Plain functions in `may_finish`
+        are not interrupted, because only a completed call is undone."""
         self._stop_keys(keys, STOPPED)
         for job_id, attempt in may_finish:
             run = self.running.get((job_id, attempt))
@@ -175,11 +177,11 @@ class Runner(JobTasks):
                 run.may_finish = run.kind.executor.is_plain and not self._is_releasing
 
     def drop(self, keys: Iterable[Sequence[int]]) -> None:
-        """These belong to another worker by now: stop them, drop their results."""
+        """Stops attempts whose jobs were reassigned, and drops their results."""
         self._stop_keys(keys, STALE)
 
     def release_all(self) -> None:
-        """Stops everything that runs and hands it back."""
+        """Stops all running jobs and hands them back."""
         self._is_releasing = True
         for run in list(self.running.values()):
             self._stop(run, RELEASED)
@@ -197,28 +199,30 @@ class Runner(JobTasks):
             if reason in (CANCELLED, STALE):
                 run.stop_reason = reason
             return
-        is_told = self._begin_stop(run, reason)
-        if not is_told and not run.kind.executor.looks_up:
+        is_listening = self._begin_stop(run, reason)
+        if not is_listening and not run.kind.executor.looks_up:
             self._interrupt(run)
 
     def _begin_stop(self, run: Running, reason: str) -> bool:
-        """Whether the job waits for being told."""
+        """Marks the attempt as stopping. Returns whether its code was in `wait_cancelled`."""
         run.stop_reason = reason
         run.stop_since = run.insisted_at = self._loop.time()
         self._stopping[run.key] = run
         return run.context().request_stop(TOLD[reason])
 
     def _interrupt(self, run: Running) -> None:
-        """Cancels the task, once: a second cancellation would cut its cleaning up short.
+        """Cancels the task once, because a second cancellation would cut its clean-up short.
 
-        Not before its first step: a coroutine that is cancelled then never runs at all, so it
-        could not free its slot."""
+        An unstarted task is not cancelled: its coroutine would never run, and so never free its
+        slot.
+        """
         if run.task is not None and run.started and not run.interrupted:
             run.interrupted = True
             run.task.cancel()
 
     def abandon(self, run: Running) -> None:
-        """Reports the end of an attempt that does not end; it keeps its slot until it does."""
+        """Reports the end of an attempt that does not stop. It keeps its slot until it really
+        ends."""
         if run.settled or run.stop_reason == STOPPED:
             return
         if run.stop_reason == RELEASED:
@@ -228,12 +232,12 @@ class Runner(JobTasks):
             self._endings.settle(run, None, asyncio.CancelledError())
 
     def abandon_all(self) -> None:
-        """This process ends now, and with it whatever did not obey."""
+        """Abandons all attempts that have not stopped, because the process is about to exit."""
         for run in list(self._stopping.values()):
             self.abandon(run)
 
     def _sweep(self) -> None:
-        """Stops what is out of time; insists with what does not obey."""
+        """Stops the attempts that have timed out, and interrupts those that ignore their stop."""
         now = self._loop.time()
         self._warn_if_blocked(now)
         for run in [run for run in self._stopping.values() if run.started]:
@@ -264,7 +268,7 @@ class Runner(JobTasks):
                 self._next_stop_at = min(self._next_stop_at, run.stop_at)
 
     def _warn_if_blocked(self, now: float) -> None:
-        """A blocked loop stops heartbeats, and a worker without heartbeats loses its jobs."""
+        """Warns about a blocked loop, which delays heartbeats and can cost the worker its jobs."""
         late = now - self._sweep_due
         if late > BLOCKED_SECONDS:
             names = {run.kind.name for run in self.running.values()}
@@ -279,7 +283,8 @@ class Runner(JobTasks):
         self._sweep_due = now + SWEEP_SECONDS
 
     def _insist(self, run: Running, now: float) -> None:
-        """Its attempt goes on counting as running, so that no other one begins beside it."""
+        """Interrupts an attempt again. It still counts as running, so that no retry starts beside
+        it."""
         if run.key[0] in run.kind.executor.staying:
             return
         if run.insisted_at == run.stop_since:
@@ -297,29 +302,29 @@ class Runner(JobTasks):
     # -- leaving -------------------------------------------------------------------------------
 
     def stop_accepting(self) -> None:
-        """No more credit from now on; running jobs can see that the worker wants to stop."""
+        """Grants no more credit, and sets `shutdown_requested` for the running jobs."""
         self.accepting = False
         self.shutdown_requested = True
         self.hurry_functions()
 
     def abort(self) -> list[asyncio.Task[None]]:
-        """Cancels everything without any result; the tasks that have to end."""
+        """Cancels all attempts without reporting results. Returns the cancelled tasks."""
         running = self.running.values()
         self._queue.clear()
         if self._sweeper is not None:
             self._sweeper.cancel()
-        if self._alarm is not None:  # its timer would outlive even a program that starts anew
+        if self._alarm is not None:  # Its timer would survive even an `exec`.
             self._alarm.close()
         tasks = [*filter(None, [self._spare])]
         for run in running:
-            run.settled = True  # others run it again: it has not failed
+            run.settled = True  # It has not failed, and runs again elsewhere.
             tasks += [run.task] if run.task is not None else []
         for task in tasks:
             task.cancel()
         return tasks
 
     async def wait_idle(self) -> None:
-        """Returns once nothing runs, or only what nothing can stop."""
+        """Returns once no job runs, apart from hung ones."""
         while any(not run.is_hung for run in self._running.values()):
             await self.wait_change()
 
@@ -330,7 +335,7 @@ class Runner(JobTasks):
         await self._changed.wait()
 
     def report_again(self) -> None:
-        """All that running jobs have shown, to a node that has not heard it."""
+        """Queues the progress and logs of all running jobs again, for a new leader."""
         texts: dict[Key, str] = {}
         for key, run in self.running.items():
             if run.made is None:

@@ -1,6 +1,6 @@
-"""One attempt in its slot, and the Context that its task may ask for.
+"""The record of a running attempt.
 
-Most jobs never look at their Context, so it is made when somebody does.
+Most jobs never use their Context, so it is created lazily.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from ..application.context import Context, Port, StopReason
 from ..executors import Executor
 from .frames import Key
 
-# Why a job was told to stop; each has its own end.
+# The reasons for stopping an attempt. Each is reported differently.
 CANCELLED, TIMEOUT, RELEASED, STALE = "cancelled", "timeout", "released", "stale"
-LEFT = "left"  # to wait without a worker; the cluster knows it
-STOPPED = "stopped"  # another run waits until this one has really ended: nothing is said before
-# The same as `ctx.stop_reason` tells it.
+LEFT = "left"  # The durable function is suspended, and the cluster knows it.
+STOPPED = "stopped"  # Another run waits for this one to end, so its end is not reported early.
+# The value of `ctx.stop_reason` for each reason.
 TOLD: dict[str, StopReason] = {
     CANCELLED: "cancelled",
     STOPPED: "cancelled",
@@ -29,11 +29,11 @@ TOLD: dict[str, StopReason] = {
     LEFT: "waiting",
 }
 
-_making = threading.Lock()  # a job's own thread may ask at the moment the worker stops it
+_making = threading.Lock()  # The job's thread and the worker may both ask for the Context.
 
 
 class Kind(msgspec.Struct):
-    """What jobs of one kind have in common."""
+    """The data that the jobs of one assignment batch share."""
 
     name: str
     queue: str
@@ -45,7 +45,7 @@ class Kind(msgspec.Struct):
 
 
 class Running(msgspec.Struct, eq=False):
-    """What the runner knows of an attempt. A Struct, because one is made per job."""
+    """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
 
     key: Key
     kind: Kind
@@ -53,22 +53,22 @@ class Running(msgspec.Struct, eq=False):
     failures: int
     stop_at: float  # on the loop's clock; 0 = never
     checkpoint: bytes = b""  # left by an earlier attempt
-    has_steps: bool = False  # saved by one
+    has_steps: bool = False  # An earlier attempt has saved steps.
     task: asyncio.Task[None] | None = None
     started: bool = False
     stop_reason: str | None = None
     stop_since: float = 0.0
     insisted_at: float = 0.0
-    is_late: bool = False  # it has had its time to stop
-    is_hung: bool = False  # it obeys nothing
+    is_late: bool = False  # Its time to stop voluntarily is over.
+    is_hung: bool = False  # Interruptions have no effect.
     interrupted: bool = False
-    settled: bool = False  # its result was given already, though it still takes the slot
+    settled: bool = False  # Its result was reported, but it still takes the slot.
     made: Context | None = None
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
 
     def context(self) -> Context:
-        """The one Context of this attempt; from any thread."""
+        """Returns the attempt's Context, creating it on first use. It is thread-safe."""
         if self.made is None:
             with _making:
                 if self.made is None:
@@ -94,13 +94,13 @@ class Running(msgspec.Struct, eq=False):
         return context
 
     def is_failed_step(self, error: BaseException) -> bool:
-        """Whether a step has failed with it for good, which another attempt would find saved."""
+        """Whether this is the saved, final error of a step, which a retry would only replay."""
         return (
             self.made is not None and self.made.has_steps and self.made.function().has_raised(error)
         )
 
     def log_text(self) -> str | None:
-        """The kept log of this attempt, None when nothing was written."""
+        """Returns the log of this attempt, or None if nothing was written."""
         if self.made is None:
             return None
         close_line(self.made)

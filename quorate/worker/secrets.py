@@ -1,4 +1,4 @@
-"""Gets the secrets that a payload refers to, and makes sure that nobody reads them in reports."""
+"""Fetches the secrets that a payload refers to, and registers them for masking in reports."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ KNOWS_SPELLINGS = {markers.HEADER: markers.VERBATIM}
 
 
 class SecretMissing(NonRetryable):
-    """The payload refers to a secret that the cluster does not have, or not for this task."""
+    """The payload refers to a secret that does not exist, or that this task may not read."""
 
     code = "secret_missing"
 
 
 class SecretReader:
-    """Of one worker."""
+    """Fetches secrets from the cluster for the jobs of one worker."""
 
     def __init__(self, nodes: list[str], credentials: Credentials, mask: Mask) -> None:
         self.transport = Transport(nodes, retry_seconds=ASK_SECONDS, credentials=credentials)
         self._mask = mask
 
     async def fill(self, key: Key, payload: bytes) -> bytes:
-        """The payload with secrets in place of references. Raises SecretMissing, and RetryLater
-        when nobody could be asked."""
+        """Replaces the references to secrets in a payload. Raises SecretMissing, or RetryLater if
+        the cluster cannot provide them now."""
         if not named_in(payload):
             return payload
         job_id, attempt = key
@@ -48,7 +48,7 @@ class SecretReader:
             if error.code == "unknown_secret":
                 raise SecretMissing(error.message) from None
             if error.code == "not_found":
-                return payload  # the nodes are older than secrets
+                return payload  # The nodes are of a release without secrets.
             raise
         except Unavailable as error:
             raise RetryLater(AGAIN_SECONDS, f"secrets cannot be read: {error.message}") from None

@@ -1,12 +1,10 @@
-"""The signals that end a worker: of the worker itself, and of nobody else.
+"""Handles the signals that stop a worker, without passing that handling on to forked children.
 
-An event loop hears signals through a pipe, and a forked child has a copy of its end: without more,
-a child that is told to stop tells its parent. Children therefore start with the signals as every
-program has them.
+An event loop receives signals through a pipe, which a forked child inherits. A signal to the child
+would thus stop the parent, so children get the default handlers back.
 
-Tasks on the event loop can change what signals do, and libraries with a server or a client in them
-do so. A worker that nobody can stop any more would lose its jobs, so it listens anew again and
-again.
+Tasks and their libraries can replace signal handlers. A worker that cannot be stopped gracefully
+would lose its jobs, so the handlers are reinstalled every second.
 """
 
 from __future__ import annotations
@@ -21,20 +19,22 @@ NUMBERS = tuple(
     getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)
 )
 AGAIN_SECONDS = 1.0
-SAME_SECONDS = 0.3  # nobody decides so fast to give up on jobs
+SAME_SECONDS = 0.3  # Signals that are closer together count as one.
 
-_listening = 0  # workers of this process that hear signals
-_masks = threading.local()  # of a thread that forks right now
+_listening = 0  # workers in this process that handle signals
+_masks = threading.local()  # the signal mask of a thread that is forking
 
 
 def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callable[[], None]:
-    """The first SIGTERM or SIGINT calls `on_first`, later ones `on_next`. Returns the undoing.
+    """Calls `on_first` for the first SIGTERM or SIGINT, and `on_next` for later ones. Returns a
+    function that removes the handlers.
 
-    What comes at once with another is the same: `timeout`, dumb-init, uv and others signal the
-    whole group and pass the signal on, too.
+    Signals in quick succession count as one, because `timeout`, dumb-init and uv both signal the
+    process group and forward the signal. SIGHUP, which a closed terminal sends repeatedly, acts
+    like a first signal unless it is ignored, as under nohup.
 
-    A terminal that is closed sends SIGHUP, more than once: each calls `on_first`, unless it is
-    ignored, as by nohup. On the main thread only, in a running loop."""
+    Call it on the main thread, in a running loop.
+    """
     global _listening
     loop = asyncio.get_running_loop()
     is_detached = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
@@ -52,7 +52,8 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
         nonlocal timer
         for number in numbers:
             loop.add_signal_handler(number, on_signal, number)
-        if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:  # then no child tells how it ended
+        # Exit codes of children would be lost.
+        if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         timer = loop.call_later(AGAIN_SECONDS, begin)
 
@@ -70,7 +71,7 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
 
 
 def _before_fork() -> None:
-    """A signal for the child may come before it has its own handling: it has to wait for that."""
+    """Blocks the signals until the child has reset its handlers."""
     if _listening:
         _masks.before = signal.pthread_sigmask(signal.SIG_BLOCK, NUMBERS)
 

@@ -1,5 +1,7 @@
-"""Steps that have completed, on their way to the node that leads: all that end in one turn of the
-loop share a frame. What is rare goes by requests, and so does what a lost link has left open.
+"""Sends completed steps to the leader over the worker's stream.
+
+Steps that end in the same loop iteration share a frame. Other moves, and those left unacknowledged
+by a lost link, go by HTTP requests (see steps.py).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from ..application.durable.store import Said
     from .steps import StepLink, StepStore
 
-RESULT_BYTES_MAX = 64 << 10  # others would wait behind more
+RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
 FRAME_BYTES_MAX = 512 << 10
 EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
@@ -34,7 +36,7 @@ Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
 class Saying(Struct):
-    """What a function says, with its `number` as `Move` has it, and who waits for the answer."""
+    """A move in flight, with its sequence `number` and the future for its response."""
 
     store: StepStore
     said: Said
@@ -43,32 +45,33 @@ class Saying(Struct):
 
 
 class StepOutbox:
-    """On the event loop only; `wake` is set when there is something to take."""
+    """The outgoing steps. Use it only on the event loop. It sets `wake` when there are any."""
 
-    link: StepLink  # says the rest
+    link: StepLink  # sends the moves that do not fit into frames
 
     def __init__(self, wake: asyncio.Event, mask: Mask = NO_MASK) -> None:
         self.mask = mask
         self.is_taken = False  # whether the node takes steps
         self.hold = Hold()
         self._wake = wake
-        self._ready: dict[StepStore, None] = {}  # have something to say
+        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
         self._new: list[Beginning] = []
         self._unacked: dict[int, list[Saying]] = {}
         self._begun: dict[int, list[Beginning]] = {}
 
     @property
     def has_news(self) -> bool:
-        """For the node."""
+        """Whether there is anything to send."""
         return bool(self._ready or self._new)
 
     @property
     def is_owed(self) -> bool:
-        """The node has not answered for all it was sent."""
+        """Whether any frame is unacknowledged."""
         return bool(self._unacked or self._begun)
 
     async def begin(self, key: Key) -> StepsAnswer | None:
-        """What the first step of a function has to know. None: ask for it by a request."""
+        """Fetches the empty journal of a new function. Returns None if HTTP must be used
+        instead."""
         if not self.is_taken:
             return None
         answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
@@ -77,13 +80,14 @@ class StepOutbox:
         return await answer
 
     def add(self, store: StepStore) -> None:
-        """It has something to say, and nothing of it is on its way."""
+        """Registers a store that has unsent moves and none in flight."""
         if not self._ready:
             self._wake.set()
         self._ready[store] = None
 
     def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
-        """All that is ready. `next_number` is that of a frame, which the answer names."""
+        """Yields all ready steps as frames. `next_number` supplies the numbers that responses
+        name."""
         while self._new:
             new, self._new = self._new[:STEPS_AT_ONCE], self._new[STEPS_AT_ONCE:]
             seq = next_number()
@@ -98,7 +102,7 @@ class StepOutbox:
             while store.waiting:
                 said = store.waiting[0][0]
                 if said.kind != "completed" or said.is_shown or not isinstance(said.value, Raw):
-                    break  # It is not for frames.
+                    break  # This move goes by HTTP.
                 result = bytes(said.value)
                 if len(result) > RESULT_BYTES_MAX:
                     break
@@ -111,7 +115,7 @@ class StepOutbox:
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), says, items)
                     says, items, size = [], [], 0
-                    break  # what this one says beside it waits for the answer
+                    break  # The store's further moves wait for the response.
             if not store.is_busy:
                 self.link.ask(store)
         if items:
@@ -122,7 +126,7 @@ class StepOutbox:
         return encode(("steps", seq, items))
 
     def take(self, frame: Saved | Begun) -> None:
-        """An answer of the node."""
+        """Handles a response from the node."""
         if isinstance(frame, Saved):
             self._saved(frame)
             return
@@ -132,7 +136,7 @@ class StepOutbox:
                 answer.set_result(_fresh(at_ms, holds) if at_ms else None)
 
     def _saved(self, frame: Saved) -> None:
-        """The cluster has these, but for those without a number."""
+        """Resolves the saved steps. Those that got no number are resent by HTTP."""
         says, left = self._unacked.pop(frame.seq, ()), []
         if 0 in frame.numbers:
             left = [each for each, number in zip(says, frame.numbers, strict=False) if not number]
@@ -146,7 +150,7 @@ class StepOutbox:
             self.link.ask_again(left)
 
     def close(self) -> None:
-        """The link is lost: nobody knows what has arrived."""
+        """Resends everything unacknowledged by HTTP, because the link is lost."""
         self.is_taken = False
         self.hold.lost()
         begun, self._begun = [*self._begun.values(), self._new], {}

@@ -1,8 +1,8 @@
-"""Tells the cluster what durable functions have done, and asks what they have behind them.
+"""The worker's step store, which saves and reads the steps of durable functions in the cluster.
 
-Steps that have completed go by the worker's stream, all else by requests: whatever jobs say while
-one is under way shares the next one. What one job says goes in its order, so it is in one frame or
-request at a time.
+Completed steps go over the stream, and all other moves by HTTP. Moves that accumulate during a
+request share the next one. The moves of one job keep their order, because each job is in only one
+frame or request at a time.
 """
 
 from __future__ import annotations
@@ -39,24 +39,23 @@ logger = logging.getLogger("quorate.worker")
 
 ASKS = b'{"moves":[]}'
 TRY_SECONDS = 20.0
-UPGRADE_SECONDS = (
-    30.0  # until a function is tried again that the cluster's level does not allow yet
-)
+UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
 PAUSE_SECONDS = 0.5
 SERVER_ERROR = 500
-REQUESTS_MAX = 2  # at a time: with more, each has fewer steps, which cost a third more
-AGAIN = "again"  # something that the same job said before it was refused
+# Concurrent requests. More would mean smaller batches, and a third more cost per step.
+REQUESTS_MAX = 2
+AGAIN = "again"  # An earlier move of the same job was refused.
 BYTES_MAX = 4 << 20  # in one request, unless a single result has more
 
 
 class StepStore(Store):
-    """Of one attempt: see `Store`."""
+    """The `Store` of one attempt on a worker."""
 
     def __init__(self, link: StepLink, key: Key) -> None:
         self.key = key
         self.waiting: deque[tuple[Said, asyncio.Future[MoveAnswer]]] = deque()
         self.number = 0
-        self.is_busy = False  # something is on its way
+        self.is_busy = False  # A move is in flight.
         self._link = link
         self._loop = asyncio.get_running_loop()
         self._held_at = link.outbox.hold.since()
@@ -91,7 +90,7 @@ class StepStore(Store):
         return answer
 
     def take(self) -> Saying:
-        """What it says next, which is on its way from here on."""
+        """Takes the next move, numbers it, and marks it as in flight."""
         self.is_busy = True
         self.number += 1
         said, answer = self.waiting.popleft()
@@ -99,7 +98,7 @@ class StepStore(Store):
 
 
 class StepLink:
-    """Of one worker."""
+    """Sends the moves of all durable functions of one worker, and reads their journals."""
 
     def __init__(
         self,
@@ -108,23 +107,23 @@ class StepLink:
         outbox: StepOutbox | None = None,
         keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None,
     ) -> None:
-        """The mask of `outbox` hides secrets in what steps raise, and in what is the job's result
-        as well. What other steps return is for the function alone. `keep` stores large outputs."""
+        """The mask of `outbox` hides secrets in step errors and in values that people can see.
+        Other step results are not masked. `keep` stores large outputs."""
         self.keep = keep
         self.outbox = StepOutbox(asyncio.Event()) if outbox is None else outbox
         self.outbox.link = self
         self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
-        self._ready: dict[StepStore, None] = {}  # have something to say
+        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
         self._requests: set[asyncio.Task[None]] = set()
         self._is_due = False
-        self._is_taken = False  # what functions say: earlier releases and levels refuse it
+        self._is_taken = False  # The cluster is known to support steps.
 
     def store_of(self, key: Key) -> StepStore:
         return StepStore(self, key)
 
     async def read(self, key: Key, after: int, *, news: bool) -> StepsAnswer:
-        """Tries until somebody answers. Raises RetryLater while the cluster would save nothing, as
-        in the middle of an upgrade: a step is better not begun then."""
+        """Reads a job's journal, retrying until a node answers. Raises RetryLater if the cluster
+        cannot save steps, as during an upgrade, so that no step starts."""
         params = {"after": after or None, "news": "true" if news else None}
         while True:
             try:
@@ -137,15 +136,17 @@ class StepLink:
                 return read(answer.body, StepsAnswer)
             except NotFound as error:
                 if not self._is_taken:
-                    told = f"the node that leads knows no steps of functions: upgrade it ({error})"
+                    told = (
+                        f"the leader runs a release without durable functions: upgrade it ({error})"
+                    )
                     raise RetryLater(UPGRADE_SECONDS, told) from None
-                return StepsAnswer([])  # the job is over, as it hears when it says something
+                return StepsAnswer([])  # The job is gone, which its next move will reveal.
             except QuorateError as error:
                 if error.code == "feature_level":
                     raise RetryLater(UPGRADE_SECONDS, error.message) from None
-                if not _may_pass(error):
+                if not _is_transient(error):
                     raise
-                self._tell_trouble(error)
+                self._log_outage(error)
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def metadata(self, key: Key) -> Mapping[str, str]:
@@ -153,20 +154,20 @@ class StepLink:
         return read(answer.body, JobView).metadata or {}
 
     def wake(self, store: StepStore) -> None:
-        """It has something to say, and nothing of it is on its way."""
+        """Schedules a store that has unsent moves and none in flight."""
         if self.outbox.is_taken:
             self.outbox.add(store)
         else:
             self.ask(store)
 
     def free(self, store: StepStore) -> None:
-        """What it has said is answered."""
+        """Notes that the store's moves are answered, and schedules its next ones."""
         store.is_busy = False
         if store.waiting:
             self.wake(store)
 
     def ask(self, store: StepStore) -> None:
-        """By a request."""
+        """Schedules the store's moves for an HTTP request."""
         self._ready[store] = None
         if not self._is_due:
             self._is_due = True
@@ -179,7 +180,7 @@ class StepLink:
                 self.ask_again(says)
 
     def ask_again(self, says: list[Saying]) -> None:
-        """What may have been said before keeps its number."""
+        """Sends these moves by HTTP. They keep their numbers, so the cluster ignores duplicates."""
         task = asyncio.get_running_loop().create_task(self._send(says), context=Variables())
         self._requests.add(task)
         task.add_done_callback(self._ended)
@@ -189,7 +190,7 @@ class StepLink:
         self._begin()
 
     def _take(self) -> list[Saying]:
-        """What goes together."""
+        """Takes the moves for the next request."""
         says = list[Saying]()
         size = 0
         while self._ready and len(says) < MOVES_MAX and size < BYTES_MAX:
@@ -230,24 +231,24 @@ class StepLink:
         return replace(said, value=msgspec.Raw(self.outbox.mask.json(bytes(said.value))))
 
     async def _post(self, moves: list[Move]) -> list[MoveAnswer]:
-        """As often as it takes: what has arrived is booked once. What no node can read is refused
-        by itself."""
+        """Posts the moves, retrying on transient errors. If the request is invalid, each move is
+        posted separately, so that only the bad one is refused."""
         body = msgspec.json.encode(MovesRequest(moves))
         while True:
             try:
                 answer = await self._transport.request("POST", "/v1/steps", body)
                 return read(answer.body, MovesAnswer).moves
             except QuorateError as error:
-                if not _may_pass(error):
+                if not _is_transient(error):
                     if len(moves) == 1:
                         return [MoveAnswer(error.code, text_of(error))]
                     break
-                self._tell_trouble(error)
+                self._log_outage(error)
             await asyncio.sleep(PAUSE_SECONDS)
         return [(await self._post([move]))[0] for move in moves]
 
-    def _tell_trouble(self, error: QuorateError) -> None:
-        logger.warning("functions wait until the cluster takes what they have done: %s", error)
+    def _log_outage(self, error: QuorateError) -> None:
+        logger.warning("durable functions wait until the cluster can save their steps: %s", error)
 
     async def close(self) -> None:
         for task in self._requests:
@@ -255,8 +256,9 @@ class StepLink:
         await self._transport.close()
 
 
-def _may_pass(error: QuorateError) -> bool:
-    """No node answers, has time or room, or knows the worker's key, which can be renewed."""
+def _is_transient(error: QuorateError) -> bool:
+    """Whether the error is transient: an unavailable or full cluster, or a key that can be
+    renewed."""
     if isinstance(error, ClientClosed):
         return False
     return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR

@@ -1,4 +1,4 @@
-"""What lies in a store, for one sweep: a million names take little memory, as they are on disk."""
+"""A temporary SQLite index of the files in a store, so that a sweep needs little memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from ..clients.store_names import parse
 
-# `file` is named as in `StoredName`; a file and its marks have the same.
+# `file` is the id from `StoredName`. A file and its marks share it.
 SCHEMA = """
 CREATE TABLE name (file TEXT, job INTEGER, written INTEGER, is_mark INTEGER, name TEXT);
 CREATE TABLE forgotten (job INTEGER PRIMARY KEY);
@@ -19,7 +19,7 @@ CREATE INDEX by_job ON name (job);
 
 
 class StoreIndex:
-    """Of the files whose digits begin with `cleans`. From any thread, but one at a time."""
+    """Indexes the files whose ids start with `cleans`. Only one thread may use it at a time."""
 
     def __init__(self, cleans: str) -> None:
         self._cleans = cleans
@@ -38,11 +38,11 @@ class StoreIndex:
         self._db.execute("COMMIT")
 
     def order(self) -> None:
-        """Once all are there, and before anything is asked."""
+        """Builds the SQL indexes. Call it after the last `add` and before the first query."""
         self._db.executescript(INDEXES)
 
     def jobs_after(self, job_id: int, limit: int) -> list[int]:
-        """The next jobs that wrote a file or refer to one."""
+        """Returns the next ids of jobs that wrote a file or refer to one."""
         sql = "SELECT DISTINCT job FROM name WHERE job > ? ORDER BY job LIMIT ?"
         return [each for (each,) in self._db.execute(sql, (job_id, limit))]
 
@@ -54,7 +54,8 @@ class StoreIndex:
         self._db.execute("COMMIT")
 
     def free_after(self, file_id: str, limit: int, claimed_by: int) -> list[str]:
-        """The next files all of whose jobs are forgotten, or that had none by then."""
+        """Returns the next files whose jobs are all forgotten, or that have no job and were written
+        before `claimed_by`."""
         sql = """
             SELECT file FROM name LEFT JOIN forgotten USING (job) WHERE file > ? GROUP BY file
             HAVING sum(job > 0 AND forgotten.job IS NULL) = 0
@@ -63,7 +64,7 @@ class StoreIndex:
         return [each for (each,) in self._db.execute(sql, (file_id, claimed_by, limit))]
 
     def names_of(self, file_ids: Sequence[str]) -> list[str]:
-        """Of the files, and then of their marks."""
+        """Returns the names of these files, followed by the names of their marks."""
         found = list[tuple[int, str]]()
         for file_id in file_ids:
             found += self._db.execute("SELECT is_mark, name FROM name WHERE file = ?", (file_id,))

@@ -1,7 +1,7 @@
-"""What all jobs of a worker know of a store that gives no answer.
+"""Coordinates the jobs of a worker during an outage of the store for large outputs.
 
-One of them asks it again, the others wait for what that one finds: each try costs seconds of
-retries inside the store's library, and a new connection half a second of CPU.
+One job probes the store while the others wait. Each probe costs seconds of retries in the store's
+library, and a new connection costs half a second of CPU time.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ logger = logging.getLogger("quorate.worker")
 
 NO_ANSWER = "the store of large outputs gives no answer"
 LOOK_SECONDS = 1.0
-HOLD_SECONDS = 60.0  # that a finished job keeps its output and its slot for
-AGAIN_SECONDS = 10.0  # for one that has to run again, or has not begun
+HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
+AGAIN_SECONDS = 10.0  # the delay of a deferred job
 
 
 class StoreOutage:
-    """Of one worker. `is_on` while the store gives no answer."""
+    """One worker's circuit breaker for the store. `is_on` is true during an outage."""
 
     def __init__(self) -> None:
         self.is_on = False
         self._asking = asyncio.Lock()
 
     async def read(self, work: Callable[[], T]) -> T:
-        """Raises RetryLater when the store gives no answer: the job has done nothing yet."""
+        """Runs a read. Raises RetryLater during an outage, because the job has not started yet."""
         if self.is_on and self._asking.locked():
             raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
         try:
@@ -45,7 +45,8 @@ class StoreOutage:
             raise RetryLater(AGAIN_SECONDS, error.message) from None
 
     async def write(self, work: Callable[[], T]) -> T:
-        """Waits for the store while the job may, as its work is done. Raises RetryLater."""
+        """Runs a write. The job's work is done, so it waits out an outage as long as it can, and
+        only then raises RetryLater."""
         last = NO_ANSWER
         if not self.is_on:
             try:
@@ -53,7 +54,7 @@ class StoreOutage:
             except Unavailable as error:
                 last = error.message
         try:
-            async with asyncio.timeout(_patience_seconds()), self._asking:
+            async with asyncio.timeout(_wait_limit_seconds()), self._asking:
                 while self.is_on:
                     await asyncio.sleep(LOOK_SECONDS)
                     with suppress(Unavailable):
@@ -76,8 +77,9 @@ class StoreOutage:
         return found
 
 
-def _patience_seconds() -> float:
-    """At most until shortly before the job of this task is out of time."""
+def _wait_limit_seconds() -> float:
+    """Returns how long to wait for the store, which ends shortly before the current job's
+    timeout."""
     get_context = CURRENT.get(None)
     stop_at = get_context().stop_at if get_context is not None else 0.0
     left = stop_at - time.monotonic() - LOOK_SECONDS if stop_at else HOLD_SECONDS

@@ -1,9 +1,8 @@
-"""Removes files of large payloads and outputs that nothing refers to any more.
+"""Garbage-collects the files of large payloads and outputs.
 
-A file belongs to the jobs in its name and in its marks (`store_names`). When the cluster has
-forgotten all of them, and nothing that waits refers to the file, it goes. One worker at a time does
-that for a cluster, about as often as there is something to do: who has the lock keeps it until the
-next sweep is due. What cannot be asked or removed stays for that one.
+A file belongs to the jobs in its name and in its marks (`store_names`). It is removed when the
+cluster has forgotten all those jobs and nothing else refers to it. One worker at a time sweeps, and
+it keeps the lock until the next sweep is due. After an error, files stay for the next sweep.
 """
 
 from __future__ import annotations
@@ -43,23 +42,23 @@ T = TypeVar("T")
 logger = logging.getLogger("quorate.worker")
 
 EVERY_SECONDS_MAX, EVERY_SECONDS_MIN = 3_600.0, 10.0
-SWEEPS = 24  # within the time that finished jobs are kept
-FIRST_SECONDS = 30.0  # at most, after the start of a worker
-# A payload is written before its job is submitted, which may take a client's whole patience.
+SWEEPS = 24  # per retention period of finished jobs
+FIRST_SECONDS = 30.0  # the longest delay before a worker's first sweep
+# A payload is written before its job is submitted, and the client may retry that for a long time.
 UNCLAIMED_SECONDS = 86_400
 REMOVED_AT_ONCE = 500
 NAMES_AT_ONCE = 5_000
-REST = 2.0  # between two steps, for as long as the last one took, times this
+REST = 2.0  # The pause after each step, as a multiple of the step's duration.
 REST_SECONDS_MAX = 30.0
 
 
 class Swept(NamedTuple):
     files: int  # removed
-    left: int  # of those that should have gone
+    left: int  # could not be removed
 
 
 class StoreSweeper:
-    """Of one worker."""
+    """Sweeps the store periodically on behalf of one worker."""
 
     def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
         self._transport = transport
@@ -70,10 +69,10 @@ class StoreSweeper:
         self._owner = ""
         self._renewed_at = 0.0
         self._every_seconds = EVERY_SECONDS_MAX
-        self._is_told = False  # that it does not work
+        self._has_warned = False  # The current failure has been logged.
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Sweeps at intervals until it is cancelled."""
         await asyncio.sleep(random.uniform(0, FIRST_SECONDS))
         while True:
             await self._guarded()
@@ -82,19 +81,20 @@ class StoreSweeper:
     async def _guarded(self) -> None:
         try:
             await self.sweep()
-        except NotFound:  # the nodes are older than this
+        except NotFound:  # The nodes are of an earlier release.
             return
-        except Conflict:  # another worker does it, or has done it
+        except Conflict:  # It is another worker's turn.
             return
         except (QuorateError, OSError, sqlite3.Error) as error:
-            if not self._is_told:
+            if not self._has_warned:
                 logger.warning("files of forgotten jobs stay for now: %s", error)
-            self._is_told = True
+            self._has_warned = True
             return
-        self._is_told = False
+        self._has_warned = False
 
     async def sweep(self) -> Swept:
-        """Conflict while it is another worker's turn, or the next sweep is not due."""
+        """Runs one sweep. Raises Conflict if another sweep is running or the next is not yet
+        due."""
         view = await self._ask("GET", "", None, StoreView)
         if not view.cleans or view.now is None:
             return Swept(0, 0)
@@ -102,7 +102,7 @@ class StoreSweeper:
             wanted = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
             self._every_seconds = min(wanted, EVERY_SECONDS_MAX)
         if await self._is_taken():
-            raise Conflict("another worker cleans up, or has done so lately")
+            raise Conflict("another worker is cleaning up the store, or did so recently")
         self._owner = f"sweep {random.getrandbits(64):016x}"  # no other sweep has the same
         await self._locks.acquire(self._lock, self._owner, ttl=self._every_seconds)
         self._renewed_at = time.monotonic()
@@ -118,7 +118,8 @@ class StoreSweeper:
         return swept
 
     async def _is_taken(self) -> bool:
-        """Ten thousand workers look, which leaves nothing in the log."""
+        """Whether the lock is held. Unlike a failed acquisition, a read adds nothing to the Raft
+        log."""
         with suppress(NotFound):
             return bool((await self._locks.get(self._lock)).owner)
         return False
@@ -166,12 +167,12 @@ class StoreSweeper:
         return read(answer.body, kind)
 
     async def _keep_lock(self) -> None:
-        """Conflict when it is lost."""
+        """Renews the lock when that is due. Raises Conflict if it was lost."""
         if time.monotonic() - self._renewed_at > self._every_seconds / 3:
             await self._locks.renew(self._lock, self._owner, ttl=self._every_seconds)
             self._renewed_at = time.monotonic()
 
 
 async def _rest(began: float) -> None:
-    """Nobody else is to notice that a million files are looked at."""
+    """Throttles the sweep, so that scanning a million files does not slow down other work."""
     await asyncio.sleep(min((time.monotonic() - began) * REST, REST_SECONDS_MAX))

@@ -1,6 +1,6 @@
-"""The WebSocket link: jobs are pushed against credits, results go back in batched frames.
+"""The WebSocket link. The leader pushes jobs against credit, and results return in batched frames.
 
-Finds the leader by itself and follows it. Owns no job: what runs goes on while the link is down.
+The link finds and follows the leader by itself. Running jobs continue while it is down.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ REGISTER_SECONDS = 5.0
 BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 2.0
 LEAVE_SECONDS = 3.0
-GOODBYE_SECONDS = 1.5  # for the node to hear it
+GOODBYE_SECONDS = 1.5  # for the node to read the Bye frame
 DOUBT_SECONDS = 0.5
 RELAY = "X-Quorate-Relay"  # asks a node to pass the stream on to the leader
 NOT_LEADER_STATUS = 503
@@ -40,7 +40,7 @@ TRANSIENT_ERRORS = frozenset({"try_again", "not_leader", "no_quorum", "overloade
 
 
 class StreamLink:
-    """One worker's stream to whichever node leads."""
+    """A `Link` that keeps a WebSocket open to the current leader."""
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
@@ -51,10 +51,10 @@ class StreamLink:
         self._sent_at = 0.0
         self._heartbeat_due = False
         self._draining = False
-        self._drain_told = False
+        self._drain_sent = False
         self._leaving = False
-        self._said_bye = False
-        self._left = asyncio.Event()  # and the node has heard it
+        self._bye_sent = False
+        self._left = asyncio.Event()  # set when `run` has finished
         self._registered = False
         self._shown_key: str | None = None
         self._shown_labels: dict[str, str] = {}
@@ -64,13 +64,13 @@ class StreamLink:
     # -- lifetime ------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """See Link."""
+        """Connects to the leader, and reconnects with backoff until `leave`."""
         tries = 0
         async with aiohttp.ClientSession(
             middlewares=(self._parts.credentials.show,)
         ) as self._session:
             self._finder.session = self._session
-            while not self._said_bye:
+            while not self._bye_sent:
                 self._registered = False
                 try:
                     await self._serve(await self._finder.leader())
@@ -91,19 +91,21 @@ class StreamLink:
         self._left.set()
 
     def stop_taking(self) -> None:
-        """See Link."""
+        """Tells the leader to send no more jobs."""
         self._draining = True
         self._parts.outbox.wake.set()
 
     async def leave(self) -> None:
-        """See Link."""
+        """Deregisters the worker, and waits up to LEAVE_SECONDS for that."""
         self._leaving = True
         self._parts.outbox.wake.set()
         try:
             async with asyncio.timeout(LEAVE_SECONDS):
                 await self._left.wait()
         except TimeoutError:
-            logger.warning("left without a goodbye: no node answered")
+            logger.warning(
+                "left without a goodbye: no node answered when the worker tried to deregister"
+            )
 
     # -- one connection ------------------------------------------------------------------------
 
@@ -134,7 +136,7 @@ class StreamLink:
             if is_refused(error.status, error.headers):
                 raise KeyRefused(url) from error
             self._learn(error)
-            if error.status != NOT_LEADER_STATUS:  # that was no node
+            if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(way.leader)
             raise LinkLost(f"{url} does not lead ({error.status})") from error
         except (aiohttp.ClientError, TimeoutError, OSError):
@@ -142,13 +144,14 @@ class StreamLink:
             raise
 
     def _close(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """Without waiting: a node that says nothing does not say goodbye either."""
+        """Closes the socket in the background, because a silent node would not answer the
+        handshake."""
         closing = asyncio.get_running_loop().create_task(socket.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
     def _learn(self, error: aiohttp.WSServerHandshakeError) -> None:
-        """A node that does not lead may name the one that does."""
+        """Takes the leader's address from a follower's refusal, if it has one."""
         leader = error.headers.get("X-Quorate-Leader", "") if error.headers else ""
         if leader.startswith("http"):
             self._finder.hint = leader.rstrip("/")
@@ -171,7 +174,7 @@ class StreamLink:
         identity.worker_id = parts.runner.worker_id = answer.worker_id
         parts.runner.trace_seed, parts.runner.trace_below = traces.told(answer.speaks)
         self._ttl_seconds = max(0.3, answer.ttl_seconds)
-        self._drain_told = False
+        self._drain_sent = False
         self._registered = True
         parts.watchdog.registered(
             answer.worker_id,
@@ -189,7 +192,7 @@ class StreamLink:
         parts.outbox.restart(answer.stale, parts.runner.free_slots)
         if frames.WHOLE_LOGS in answer.speaks:
             parts.runner.report_again()
-        wake(parts.runner.running, parts.runner.running)  # what was told meanwhile is not known
+        wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
         self._trouble.over()
         logger.info("worker %s serves %s", answer.worker_id, masked(url))
         parts.on_registered()
@@ -212,7 +215,8 @@ class StreamLink:
             part.result()
 
     async def _next(self, socket: aiohttp.ClientWebSocketResponse) -> from_node.Incoming | None:
-        """The next frame; None for one of an unknown type. LinkLost when the node is gone."""
+        """Reads the next frame, or None for an unknown type. Raises LinkLost if the node is
+        gone."""
         message = await socket.receive()
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise LinkLost(f"the node closed the stream ({socket.close_code})")
@@ -226,15 +230,16 @@ class StreamLink:
             self._refused(frame)
         if isinstance(frame, from_node.Moved):
             self._finder.hint = frame.leader.rstrip("/") if frame.leader else None
-            raise LinkLost("the node leads no longer")
+            raise LinkLost("the node is no longer the leader")
         return frame
 
     def _refused(self, frame: from_node.Error) -> None:
-        """LinkLost if another try can help, WorkerRefused if not."""
+        """Raises LinkLost if a retry can help, and otherwise WorkerRefused."""
         identity = self._parts.identity
         if self._registered or frame.code in TRANSIENT_ERRORS:
             raise LinkLost(f"{frame.code}: {frame.message}")
-        if identity.worker_id is not None:  # known once, perhaps forgotten: start afresh
+        # The cluster may have dropped this id, so register anew.
+        if identity.worker_id is not None:
             identity.worker_id = None
             raise LinkLost(f"{frame.code}: {frame.message}")
         raise WorkerRefused(frame.message or frame.code, code=frame.code)
@@ -265,7 +270,7 @@ class StreamLink:
                 self._parts.on_drain()
 
     async def _write(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """One round per loop turn: while one is being sent, results gather for the next."""
+        """Sends the queued frames in rounds. Results accumulate while a round is being sent."""
         loop, outbox = asyncio.get_running_loop(), self._parts.outbox
         while True:
             await outbox.wake.wait()
@@ -273,8 +278,8 @@ class StreamLink:
                 await socket.send_bytes(frame)
                 # Only what was really sent may postpone a heartbeat: a round can be empty.
                 self._sent_at = loop.time()
-            if self._draining and not self._drain_told:
-                self._drain_told = True
+            if self._draining and not self._drain_sent:
+                self._drain_sent = True
                 await socket.send_bytes(frames.encode(from_worker.Drain()))
             if self._heartbeat_due:
                 self._heartbeat_due = False
@@ -282,22 +287,25 @@ class StreamLink:
                 self._sent_at = loop.time()
             if self._leaving:
                 await socket.send_bytes(frames.encode(from_worker.Bye()))
-                self._said_bye = True
-                # The node closes: if this end did, what it has not read yet would be lost to it.
+                self._bye_sent = True
+                # Let the node close the socket, or it might lose frames that it has not read yet.
                 await asyncio.sleep(GOODBYE_SECONDS)
                 return
 
     async def _watch(self, way: Way) -> None:
-        """Speaks when nothing else did, and notices a node that says nothing any more."""
+        """Schedules heartbeats, and reconnects if the node is silent or the key, price or route
+        changes."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._ttl_seconds / 4)
             if self._parts.credentials.key() != self._shown_key:
-                raise LinkLost("there is a new key: connecting again to show it")
+                raise LinkLost("the worker has a new key: connecting again to present it")
             if not self._leaving and labels_now(self._parts.identity.labels) != self._shown_labels:
-                raise LinkLost("the price is another one at this hour: connecting again to say it")
+                raise LinkLost(
+                    "the worker's price has changed at this hour: connecting again to report it"
+                )
             if way.is_relayed and await self._finder.is_within_reach(way.leader):
-                raise LinkLost("the leader can be reached without another node between")
+                raise LinkLost("the leader can be reached directly again: connecting to it")
             if loop.time() - self._received_at > self._ttl_seconds:
                 # A task may have blocked the loop; what arrived meanwhile must be read first.
                 await asyncio.sleep(min(0.5, self._ttl_seconds / 10))
@@ -308,21 +316,22 @@ class StreamLink:
                 self._parts.outbox.wake.set()
 
     async def _doubt(self, url: str) -> None:
-        """Asks the others who leads when this node owes an answer and says nothing.
+        """Asks other nodes who leads when this node is silent although a response is due.
 
-        A host that vanished closes no connection, and the TTL is long: jobs that the next leader
-        has would wait for it. Nothing is done on a doubt alone."""
+        A host that has vanished closes no connection, and waiting for the TTL would delay jobs. The
+        link is dropped only if another node names a different leader.
+        """
         loop, outbox = asyncio.get_running_loop(), self._parts.outbox
         pause_s, owed, heard_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
             is_silent = owed and outbox.is_owed and heard_at == self._received_at
             owed, heard_at = outbox.is_owed, self._received_at
-            # A node speaks every third of the TTL even when there is nothing to say.
+            # A node sends a frame at least every third of the TTL.
             is_silent |= loop.time() - heard_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:
                 pause_s = DOUBT_SECONDS
                 continue
             if await self._finder.another_leads(url):
-                raise LinkLost(f"{url} says nothing and another node leads")
+                raise LinkLost(f"{url} is silent, and another node is the leader")
             pause_s = min(pause_s * 1.5, self._ttl_seconds / 4)

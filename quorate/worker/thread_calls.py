@@ -1,7 +1,6 @@
-"""Which functions run in threads, written where the watchdog can read it.
+"""Records in shared memory which job each thread runs, so that the watchdog can read it.
 
-One call in C, such as a regular expression without end, may hold up the whole interpreter: then
-nobody in here can say which job it was.
+One call into C can hold the GIL forever, and then this process cannot report the guilty job.
 """
 
 from __future__ import annotations
@@ -21,7 +20,8 @@ NO_CALL = bytes(CALL.size)
 
 
 class ThreadCalls:
-    """One row for each thread. Only Linux has memory that another process can be given so."""
+    """A shared table with one row for each thread. It needs `memfd_create`, which only Linux
+    has."""
 
     def __init__(self) -> None:
         self.descriptor = -1  # for the watchdog
@@ -34,7 +34,7 @@ class ThreadCalls:
             self._memory = mmap.mmap(self.descriptor, 0)
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Calls the function of the job that runs here."""
+        """Calls the current job's function, and records the job in the thread's row meanwhile."""
         own, memory = self._own, self._memory
         try:
             row, thread_id = own.place
@@ -50,8 +50,8 @@ class ThreadCalls:
         else:
             job = get_context()
             name = job.name
-        told = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
-        memory[at : at + CALL.size] = CALL.pack(*told)
+        fields = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
+        memory[at : at + CALL.size] = CALL.pack(*fields)
         try:
             return function()
         finally:

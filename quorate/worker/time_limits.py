@@ -1,4 +1,4 @@
-"""How long a worker that leaves waits for something."""
+"""A wait with a time limit, for the steps of a worker's shutdown."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 async def within(work: Any, seconds: float | None) -> bool:
-    """True if `work` ended in time."""
+    """Awaits `work` for at most `seconds`, and returns whether it finished."""
     try:
         await asyncio.wait_for(work, seconds)
     except TimeoutError:

@@ -1,6 +1,6 @@
-"""Says why a worker has no cluster: each reason at once, and then again and again.
+"""Logs why a worker cannot reach the cluster: each new reason at once, and then with backoff.
 
-Whoever reads the log hours later must find it near the end, and a night must not fill the disk.
+The reason stays near the end of the log, but a long outage does not fill the disk.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ REASONS_MAX = 20
 
 
 class Trouble:
-    """From the first failure until `over`."""
+    """Rate-limits the log lines of one outage, from the first failure until `over`."""
 
     def __init__(self) -> None:
         self._reasons: set[str] = set()
@@ -27,7 +27,7 @@ class Trouble:
         self._pause_seconds = AGAIN_FIRST_SECONDS
 
     def met(self, reason: str) -> None:
-        """Another try has failed."""
+        """Records a failed connection attempt."""
         now, reason = time.monotonic(), masked(reason)
         if not self._reasons:
             self._since, self._pause_seconds = now, AGAIN_FIRST_SECONDS
@@ -44,5 +44,5 @@ class Trouble:
             self._reasons.add(reason)
 
     def over(self) -> None:
-        """The worker is registered, or a node has answered."""
+        """Ends the outage, because a node has answered."""
         self._reasons.clear()

@@ -1,4 +1,4 @@
-"""Functions that wait at this worker look what has ended."""
+"""Wakes the durable functions on this worker whose waits may have ended."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from contextvars import Context as Variables
 from .frames import Key
 from .running import Running
 
-_looking: set[asyncio.Task[None]] = set()  # the loop keeps no task alive
+_polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
 
 
 def wake(running: Mapping[Key, Running], keys: Iterable[Key]) -> None:
-    """Those of these attempts that wait."""
+    """Makes each of these attempts that has steps poll its journal."""
     for key in [*keys]:
         run = running.get(key)
         if run is not None and run.made is not None and run.made.in_process is not None:
@@ -23,5 +23,5 @@ def wake(running: Mapping[Key, Running], keys: Iterable[Key]) -> None:
         task = asyncio.get_running_loop().create_task(
             run.made.function().look(), context=Variables()
         )
-        _looking.add(task)
-        task.add_done_callback(_looking.discard)
+        _polling.add(task)
+        task.add_done_callback(_polling.discard)

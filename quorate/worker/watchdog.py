@@ -1,4 +1,4 @@
-"""The worker's end of its watchdog, a process that outlives whatever tasks do to this one."""
+"""Starts and informs the watchdog, a separate process that tasks cannot block or crash."""
 
 from __future__ import annotations
 
@@ -22,40 +22,42 @@ logger = logging.getLogger("quorate.worker")
 
 PROGRAM = Path(__file__).with_name("watchdog_process.py")
 END_SECONDS = 1.0
-KEYS_AT_ONCE = 100  # a line of 4,096 bytes at most reaches the pipe whole, or not at all
-RENEWALS_MAX = 5  # inside of another program "Python" may be something else, which just ends
+KEYS_AT_ONCE = 100  # A pipe write of at most 4,096 bytes is atomic.
+RENEWALS_MAX = 5  # In an embedded Python, `sys.executable` may be a program that exits at once.
 
 
 class Watchdog:
-    """Speaks for the worker while its loop is blocked, and ends its commands if it dies.
+    """The handle of the process that sends heartbeats while the worker's loop is blocked, and kills
+    the worker's commands if the worker dies.
 
-    A worker works without one, too: then a task that blocks the loop for longer than the TTL costs
-    it its jobs."""
+    Without a watchdog, a task that blocks the loop for longer than the TTL costs the worker its
+    jobs.
+    """
 
     def __init__(self) -> None:
         self.mark = f"QUORATE_WORKER={os.getpid()}-{secrets.token_hex(8)}"
         self.calls = ThreadCalls()
         self._process: subprocess.Popen[bytes] | None = None
-        self._told: dict[str, Any] = {"ttl_seconds": TTL_SECONDS}
+        self._registration: dict[str, Any] = {"ttl_seconds": TTL_SECONDS}
         self._groups: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._renewals = 0
-        # When the last running job is out of time. Only a program of our own says so: it is killed
-        # if it stands still for longer.
+        # Returns the latest deadline of the running jobs. Only `quorate worker` sets it, because
+        # the watchdog kills a process that is blocked beyond that time.
         self.last_stop_at: Callable[[], float] = lambda: math.inf
         self._useful_until = math.inf
         self.on_turn: Callable[[], None] = lambda: None
 
     def start(self) -> None:
-        """In a running loop."""
+        """Starts the watchdog process. Call it in a running loop."""
         self._start()
         self._turn()
 
     def _start(self) -> None:
-        if not sys.executable:  # a program with Python inside
+        if not sys.executable:  # an embedded interpreter
             return
         arguments = [sys.executable, "-I", "-S", str(PROGRAM), str(os.getpid()), self.mark]
-        calls, self.calls.descriptor = self.calls.descriptor, -1  # later it may be another file
+        calls, self.calls.descriptor = self.calls.descriptor, -1  # The number may be reused later.
         try:
             self._process = subprocess.Popen(
                 [*arguments, str(calls)],
@@ -74,54 +76,59 @@ class Watchdog:
                 os.close(calls)
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
-        self._say({**self._told, "groups": list(self._groups)})
+        self._send({**self._registration, "groups": list(self._groups)})
 
     def registered(
         self, worker_id: str, nodes: Iterable[str], ttl_seconds: float, key: str | None = None
     ) -> None:
-        """Who the worker is, and which nodes take a word for it, the likeliest first."""
-        told: dict[str, Any] = {
+        """Passes on the worker's id and the nodes to contact for it, the likeliest first."""
+        message: dict[str, Any] = {
             "worker_id": worker_id, "nodes": list(nodes), "ttl_seconds": ttl_seconds
         }  # fmt: skip
         if key is not None:
-            told["key"] = key
-        if told != self._told:
-            self._told = told
-            self._say(told)
+            message["key"] = key
+        if message != self._registration:
+            self._registration = message
+            self._send(message)
 
     def groups(self, groups: set[int]) -> None:
-        """All process groups that have to end with the worker."""
+        """Passes on the process groups that must end with the worker."""
         self._groups = groups
-        self._say({"groups": list(groups)})
+        self._send({"groups": list(groups)})
 
     def hand_over(self, keys: list[tuple[int, int]]) -> None:
-        """These attempts cannot begin, as the loop is blocked: called from a signal handler. Who
-        misses it is told when the loop turns again."""
+        """Has the watchdog hand back attempts that cannot start because the loop is blocked.
+
+        It is called from a signal handler. If it fails, the worker hands them back when the loop
+        resumes.
+        """
         for at in range(0, len(keys), KEYS_AT_ONCE):
-            told = {"waiting": keys[at : at + KEYS_AT_ONCE]}
-            self._write(json.dumps(told).encode() + b"\n")
+            message = {"waiting": keys[at : at + KEYS_AT_ONCE]}
+            self._write(json.dumps(message).encode() + b"\n")
 
     def _turn(self) -> None:
-        """Says that the loop turns, as long as it does."""
-        self._tell_useful(self.last_stop_at())
+        """Tells the watchdog periodically that the loop is responsive."""
+        self._send_deadline(self.last_stop_at())
         self.on_turn()
-        pause = float(self._told["ttl_seconds"]) / LOOKS_PER_TTL
+        pause = float(self._registration["ttl_seconds"]) / LOOKS_PER_TTL
         self._timer = asyncio.get_running_loop().call_later(pause, self._turn)
 
     def works_until(self, stop_at: float) -> None:
-        """New jobs may run for so long: they may hold up the loop before it turns once more."""
+        """Extends the deadline for new jobs at once, since they may block the loop before the next
+        tick."""
         if stop_at > self._useful_until:
-            self._tell_useful(stop_at)
+            self._send_deadline(stop_at)
 
-    def _tell_useful(self, stop_at: float) -> None:
-        # Jobs of the next second need no line of their own.
+    def _send_deadline(self, stop_at: float) -> None:
+        # The extra second saves a message for each job that starts within it.
         self._useful_until = stop_at + 1.0 if stop_at else 0.0
-        told = {"useful_until": self._useful_until or math.inf}
-        self._write(json.dumps(told).encode() + b"\n")
+        message = {"useful_until": self._useful_until or math.inf}
+        self._write(json.dumps(message).encode() + b"\n")
 
-    def _say(self, told: dict[str, Any]) -> None:
-        """What must not be missed: one that stands still is replaced, and told everything."""
-        if self._process is not None and not self._write(json.dumps(told).encode() + b"\n"):
+    def _send(self, message: dict[str, Any]) -> None:
+        """Sends a message that must arrive. A stuck watchdog is replaced, and gets the whole
+        state."""
+        if self._process is not None and not self._write(json.dumps(message).encode() + b"\n"):
             self._process.kill()
             self._renew()
 
@@ -140,7 +147,7 @@ class Watchdog:
     def _renew(self) -> None:
         self._forget()
         if self._renewals == RENEWALS_MAX:
-            logger.warning("the watchdog ends again and again: going on without one")
+            logger.warning("the watchdog process keeps exiting: the worker continues without one")
             return
         self._renewals += 1
         logger.info("the watchdog has gone; starting another one")
@@ -153,7 +160,7 @@ class Watchdog:
                 process.stdin.close()
 
     async def close(self) -> None:
-        """The worker leaves by itself, and has ended its commands."""
+        """Stops the watchdog during a shutdown in which the worker has ended its own commands."""
         if self._timer is not None:
             self._timer.cancel()
         process = self._process

@@ -1,12 +1,13 @@
-"""Runs beside a worker, in an interpreter that no task can hold up or take down.
+"""The watchdog program, which runs beside a worker in its own interpreter.
 
-While the worker's interpreter answers nobody (one call into C is enough for that), this process
-says for it that it is at work, so that its jobs are not given to others. When the worker is gone,
-however it went, the commands that it ran are ended. Started by `watchdog.py` as a file of its own:
-it knows the standard library alone, and little of that, because every worker has one: `contextlib`,
-`json` and `signal` cost 1.3 MiB.
+While the worker is blocked, for example by one call into C, the watchdog sends its heartbeats so
+that its jobs are not reassigned. When the worker dies, the watchdog kills its commands.
 
-Its input is lines: an empty one says that the worker's loop turns, others are JSON (see `_obey`).
+`watchdog.py` runs this file as a script. Every worker has a watchdog, so it imports only a little
+of the standard library: `contextlib`, `json` and `signal` would cost 1.3 MiB.
+
+It reads lines from stdin. Each is empty or JSON (see `_apply`), and shows that the worker's loop is
+responsive, except for a list of `waiting` attempts.
 """
 
 # ruff: noqa: SIM105
@@ -20,7 +21,7 @@ import struct
 import sys
 import time
 
-TYPE_CHECKING = False  # that of `typing` costs half a MiB
+TYPE_CHECKING = False  # Importing `typing` costs half a MiB.
 if TYPE_CHECKING:
     import signal
     from typing import Any
@@ -30,21 +31,22 @@ else:
     import _signal as signal
     from _json import make_scanner
 
-SILENT_SHARE = 0.25  # of the TTL: so long without a line, and the loop is blocked
+SILENT_SHARE = 0.25  # After this share of the TTL without a line, the loop counts as blocked.
 LOOKS_PER_TTL = 8
 ANSWER_SECONDS = 2.0
 TERM_SECONDS = 1.0  # between SIGTERM and SIGKILL
 READ_BYTES = 64 * 1024
 TTL_SECONDS = 10.0
-USELESS_LOOKS = 3 * LOOKS_PER_TTL  # not seconds: the host may have stood still, too
-CALLS_MAX = 1_000  # threads whose functions are known here
+# Checks are counted, not seconds, as the whole host may have been paused.
+USELESS_LOOKS = 3 * LOOKS_PER_TTL
+CALLS_MAX = 1_000  # rows in the shared table of threads
 NAME_BYTES = 64
-# Thread, job, attempt, failures before, when it is out of time, and the task; see thread_calls.py.
+# Thread, job, attempt, earlier failures, deadline and task name; see thread_calls.py.
 CALL = struct.Struct(f"=QQQQd{NAME_BYTES}s")
 
 
 class Json:
-    """What `json` tells its scanner."""
+    """The settings that the C scanner of `json` expects."""
 
     strict = True
     object_hook = object_pairs_hook = None
@@ -56,50 +58,50 @@ scan = make_scanner(Json)
 
 
 class Watched:
-    """The worker, as far as it is known here."""
+    """The watchdog's view of the worker."""
 
     def __init__(self, pid: int, mark: str, calls: int) -> None:
-        """`mark` stands in the environment of every command that the worker starts. `calls` is the
-        descriptor of what its threads run, or -1."""
+        """`mark` is in the environment of every command that the worker starts. `calls` is the
+        descriptor of the shared table of threads, or -1."""
         self.pid = pid
         self._mark = mark.encode()
         self.worker_id = ""
         self.nodes: list[str] = []
-        self._key = ""  # that the cluster may ask for
+        self._key = ""  # the worker's API key
         self.ttl_seconds = TTL_SECONDS
         self.groups: list[int] = []
-        self.turned_at = time.monotonic()  # its loop
-        self.spoken_at = 0.0  # for it
-        self._useful_until = math.inf  # on the monotonic clock: then all its jobs are out of time
+        self.turned_at = time.monotonic()  # when its loop was last responsive
+        self.spoken_at = 0.0  # when the last heartbeat was sent for it
+        self._useful_until = math.inf  # the latest deadline of its jobs, on the monotonic clock
         self._useless_looks = 0  # in a row
         self._calls = calls
         self._used_before: dict[int, int] = {}  # CPU time of its threads when the loop stopped
         self._late_looks = 0  # in a row
         self._rest = b""
-        self._waiting: list[tuple[int, int]] = []  # attempts that cannot begin: others may
+        self._waiting: list[tuple[int, int]] = []  # attempts to hand back
 
     def take(self, data: bytes) -> None:
-        """Lines, as they come out of the pipe."""
+        """Processes data from the pipe, which may end in the middle of a line."""
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
-            told: dict[str, Any] = scan(line.decode(), 0)[0] if line else {}
-            if "waiting" in told:
-                self._waiting += told["waiting"]
+            message: dict[str, Any] = scan(line.decode(), 0)[0] if line else {}
+            if "waiting" in message:
+                self._waiting += message["waiting"]
                 continue
             self.turned_at = time.monotonic()
-            self._obey(told)
+            self._apply(message)
 
-    def _obey(self, told: dict[str, Any]) -> None:
-        self.worker_id = told.get("worker_id", self.worker_id)
-        self.nodes = told.get("nodes", self.nodes)
-        self._key = told.get("key", self._key)
-        self.ttl_seconds = told.get("ttl_seconds", self.ttl_seconds)
-        self.groups = told.get("groups", self.groups)
-        self._useful_until = told.get("useful_until", self._useful_until)
+    def _apply(self, message: dict[str, Any]) -> None:
+        self.worker_id = message.get("worker_id", self.worker_id)
+        self.nodes = message.get("nodes", self.nodes)
+        self._key = message.get("key", self._key)
+        self.ttl_seconds = message.get("ttl_seconds", self.ttl_seconds)
+        self.groups = message.get("groups", self.groups)
+        self._useful_until = message.get("useful_until", self._useful_until)
 
     def end_useless(self) -> None:
-        """Ends the worker if its loop stands still though all its jobs should have ended: a call
-        into C holds up the interpreter, maybe for ever, and nobody in there can do anything."""
+        """Kills the worker if its loop is still blocked after all its jobs have timed out. A call
+        into C may block the interpreter forever."""
         now = time.monotonic()
         is_blocked = now - self.turned_at > self.ttl_seconds * SILENT_SHARE
         is_useless = is_blocked and now > self._useful_until and not _is_stopped(self.pid)
@@ -114,8 +116,8 @@ class Watched:
             os.kill(self.pid, signal.SIGKILL)
 
     def end_with_late_call(self) -> None:
-        """The same as soon as one function in a thread holds up all others beyond its own timeout.
-        The cluster is told of it: the other jobs are not to blame."""
+        """Kills the worker if one thread blocks the interpreter beyond its own job's timeout. Only
+        that job is reported as failed."""
         now = time.monotonic()
         if now - self.turned_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
             self._used_before, self._late_looks = {}, 0
@@ -133,17 +135,19 @@ class Watched:
             f"quorate: job {job_id} is beyond its timeout, and {why}", file=sys.stderr, flush=True
         )
         os.kill(self.pid, signal.SIGKILL)
-        told = {
+        message = {
             "worker_id": self.worker_id,
             "attempt": attempt,
             "error_type": "timeout",
             "error": f"ran longer than its timeout; {why}",
-            "retryable": failures == 0,  # each attempt costs a worker
+            "retryable": failures == 0,  # Each attempt kills a worker.
         }
-        any(_send("PUT", f"{node}/v1/jobs/{job_id}/fail", told, self._key) for node in self.nodes)
+        any(
+            _send("PUT", f"{node}/v1/jobs/{job_id}/fail", message, self._key) for node in self.nodes
+        )
 
     def _call_of(self, thread: int) -> tuple[int, int, int, float, bytes]:
-        """What it runs; zeros if that is no function of a job."""
+        """Returns the thread's row in the shared table, or zeros if it runs no job."""
         if self._calls >= 0 and thread:
             for row in CALL.iter_unpack(os.pread(self._calls, CALL.size * CALLS_MAX, 0)):
                 if row[0] == thread:
@@ -151,7 +155,7 @@ class Watched:
         return 0, 0, 0, 0.0, b""
 
     def speak_for(self) -> None:
-        """Nothing while its loop turns: then it speaks for itself."""
+        """Sends a heartbeat for the worker if its loop is blocked."""
         now = time.monotonic()
         blocked_seconds = now - self.turned_at
         if blocked_seconds < self.ttl_seconds * SILENT_SHARE or not self.worker_id:
@@ -159,23 +163,23 @@ class Watched:
         if now - self.spoken_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
             return
         self.spoken_at = now
-        told = {"blocked_seconds": round(blocked_seconds, 1)}
+        message = {"blocked_seconds": round(blocked_seconds, 1)}
         for node in self.nodes:
-            if _send("POST", f"{node}/v1/workers/{self.worker_id}/heartbeat", told, self._key):
+            if _send("POST", f"{node}/v1/workers/{self.worker_id}/heartbeat", message, self._key):
                 return
 
     def hand_over(self) -> None:
-        """One by one, as every release takes that. Whom no node hears of, the worker tells itself
-        when its loop turns again."""
+        """Hands back the waiting attempts, one per request, which every release supports. If no
+        node answers, the worker does that itself when its loop resumes."""
         while self._waiting:
             job_id, attempt = self._waiting.pop(0)
-            told = {"worker_id": self.worker_id, "attempt": attempt}
+            message = {"worker_id": self.worker_id, "attempt": attempt}
             path = f"/v1/jobs/{job_id}/release"
-            if not any(_send("PUT", f"{node}{path}", told, self._key) for node in self.nodes):
+            if not any(_send("PUT", f"{node}{path}", message, self._key) for node in self.nodes):
                 self._waiting.clear()
 
     def end_commands(self) -> None:
-        """What the worker ran and can end no more."""
+        """Kills the processes that the worker has left behind."""
         if self._signal_all(signal.SIGTERM):
             time.sleep(TERM_SECONDS)
             self._signal_all(signal.SIGKILL)
@@ -192,8 +196,8 @@ class Watched:
 
 
 def _marked(mark: bytes) -> list[int]:
-    """Processes with this in their environment. The worker may have died before it could tell of a
-    command that it had just started. Only Linux tells."""
+    """Returns the processes with this mark in their environment (Linux only). The worker may have
+    died before it could report a new command."""
     return [
         int(name)
         for name in _names("/proc")
@@ -202,7 +206,7 @@ def _marked(mark: bytes) -> list[int]:
 
 
 def _cpu_times(pid: int) -> dict[int, int]:
-    """Of each thread, in ticks. Only Linux tells."""
+    """Returns the CPU time of each thread, in ticks (Linux only)."""
     found = {}
     for thread in _names(f"/proc/{pid}/task"):
         if fields := _text(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split():
@@ -211,7 +215,7 @@ def _cpu_times(pid: int) -> dict[int, int]:
 
 
 def _is_stopped(pid: int) -> bool:
-    """By SIGSTOP or a debugger: then it is not at work. Only Linux tells."""
+    """Whether SIGSTOP or a debugger has paused the process (Linux only)."""
     return _text(f"/proc/{pid}/stat").rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
 
 
@@ -223,7 +227,7 @@ def _names(folder: str) -> list[str]:
 
 
 def _text(path: str) -> bytes:
-    """Nothing of what is gone."""
+    """Reads a file. Returns b"" if that fails."""
     try:
         with open(path, "rb") as file:  # noqa: PTH123
             return file.read()
@@ -231,8 +235,8 @@ def _text(path: str) -> bytes:
         return b""
 
 
-def _send(method: str, url: str, told: dict[str, Any], key: str) -> bool:
-    """Whether a node took it."""
+def _send(method: str, url: str, message: dict[str, Any], key: str) -> bool:
+    """Sends one request, and returns whether the node accepted it."""
     import json
     from http.client import HTTPConnection, HTTPException, HTTPSConnection
     from urllib.parse import urlsplit
@@ -245,7 +249,7 @@ def _send(method: str, url: str, told: dict[str, Any], key: str) -> bool:
             headers = {"Content-Type": "application/json"}
             if key:
                 headers["Authorization"] = f"Bearer {key}"
-            connection.request(method, parts.path, json.dumps(told).encode(), headers)
+            connection.request(method, parts.path, json.dumps(message).encode(), headers)
             return connection.getresponse().status in (200, 204)
         finally:
             connection.close()
@@ -254,14 +258,15 @@ def _send(method: str, url: str, told: dict[str, Any], key: str) -> bool:
 
 
 def main() -> None:
-    """Until the worker is gone, or closes the pipe because it needs nobody any more."""
+    """Watches the worker until it dies or closes the pipe."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # meant for the worker, whose end is waited for
+        # These are for the worker, which the watchdog outlives.
+        signal.signal(number, signal.SIG_IGN)
     parent = int(sys.argv[1])
     watched, pipe = Watched(parent, sys.argv[2], int(sys.argv[3])), sys.stdin.fileno()
     os.set_blocking(pipe, False)
     sources = [pipe]
-    try:  # Linux: told at once, not by the next look
+    try:  # On Linux, this reports the worker's exit at once.
         sources.append(os.pidfd_open(parent))
     except (AttributeError, OSError):
         pass

@@ -86,10 +86,13 @@ async def test_headers_copied_from_another_client_do_no_harm(ask: Ask) -> None:
 @pytest.mark.parametrize(
     ("wrong", "told"),
     [
-        ({"headers": {"Authorization:": "Bearer abc"}}, "'Authorization:' is no name of a header"),
-        ({"headers": {"": "x"}}, "'' is no name of a header"),
-        ({"method": ""}, "'' is no method"),
-        ({"method": "GET /"}, "'GET /' is no method"),
+        (
+            {"headers": {"Authorization:": "Bearer abc"}},
+            "'Authorization:' is not a valid header name",
+        ),
+        ({"headers": {"": "x"}}, "'' is not a valid header name"),
+        ({"method": ""}, "'' is not an HTTP method"),
+        ({"method": "GET /"}, "'GET /' is not an HTTP method"),
     ],
 )
 async def test_what_no_server_would_understand_is_not_sent(

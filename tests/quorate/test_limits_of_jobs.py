@@ -100,7 +100,7 @@ async def test_functions_with_a_process_have_them_too(
     fits, too_large, too_long = [await finished(fake, job_id) for job_id in ids]
     assert fits["output"] == [64, 1_000_000]
     assert too_large["error_type"] == "MemoryError"
-    assert "more CPU time than it may" in too_long["error_message"]
+    assert "more CPU time than its limit allows" in too_long["error_message"]
     del sys.modules["limited_tasks"]
 
 
@@ -176,11 +176,11 @@ async def test_built_in_tasks_can_be_switched_off(
     ("options", "said"),
     [
         ({"without": ["shell"]}, "no built-in task is named shell"),
-        ({"limits": JobLimits(open_files=-3)}, "are 0 (none) or more"),
+        ({"limits": JobLimits(open_files=-3)}, "must be 0 (none) or more"),
         ({"built_in_queues": {"shell": ["ops"]}}, "no built-in task is named shell"),
         ({"built_in_queues": {"http": "ops"}}, "a list of at least one name"),
         ({"built_in_queues": {"http": ["ops"]}, "without": ["http"]}, "is switched off"),
-        ({"process_jobs_max": -1}, "are 0 (never) or more"),
+        ({"process_jobs_max": -1}, "must be 0 (never) or more"),
         ({"limits": JobLimits(memory_bytes=1)}, "this system cannot limit jobs as asked"),
     ],
 )

@@ -265,7 +265,9 @@ def test_an_undo_may_have_options() -> None:
 
     undo = flow.definition(7)[0]["undo"]
     assert (undo.name, undo.keys, undo.priority) == ("order.refund", {"api": "bank"}, "high")
-    with pytest.raises(TaskDefinitionError, match=r"step charge has an undo: order\.refund"):
+    with pytest.raises(
+        TaskDefinitionError, match=r"step charge already has an undo: order\.refund"
+    ):
         charge.undo(refund.function)
 
 

@@ -156,7 +156,7 @@ async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_o
     assert pids.read_text() == f"{process.pid}\n"
     assert process.returncode is None
     process.terminate()
-    assert "leaving, to start anew" in await ended(process)
+    assert "leaving, to restart" in await ended(process)
     assert process.returncode == 0
 
 

@@ -25,7 +25,7 @@ NIGHT = {**CHEAP, "off_peak": "22:00-06:00"}
         ({"regular_price": "0.1/h", "preemptible": True}, "add --price"),
         (CHEAP, "add --preemptible or --off-peak"),
         ({"price": "0.1/h", "off_peak": "22:00-06:00"}, "add --regular-price"),
-        ({**NIGHT, "preemptible": True}, "leave one away"),
+        ({**NIGHT, "preemptible": True}, "omit one of them"),
         ({**NIGHT, "protocol": "poll"}, "--protocol stream"),
         *(
             ({**CHEAP, "off_peak": hours}, "as 22:00-06:00")

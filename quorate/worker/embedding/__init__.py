@@ -1,8 +1,8 @@
-"""A node inside your own service: `async with quorate.embedded(app): ...`.
+"""Runs a node inside your own service: `async with quorate.embedded(app): ...`.
 
-Starts node, client and worker and stops them in the other order. Where a service has several
-processes on one machine, the first carries the node and the others use it; when that one ends, the
-next takes over.
+`Embedded` starts a node, a client and a worker, and stops them in reverse order. Of the processes
+that share a data folder, only the holder of its lock hosts the node (see home.py). The others
+connect to it, and one of them takes over when the holder exits.
 """
 
 from __future__ import annotations
@@ -30,21 +30,24 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("quorate.embedded")
 
-LOOK_SECONDS = 0.1  # between two looks whether the node needs another process
-FIRST_TOLD_SECONDS = 10.0  # that whoever carries the node may take to choose its address
+POLL_SECONDS = 0.1  # between checks whether this process must take the node over
+ADDRESS_WAIT_SECONDS = 10.0  # how long the hosting process may take to publish its address
 
 
 class Embedded:
-    """What `embedded` gives: a node, or the use of another process' one, and a worker.
+    """An embedded node, or a connection to that of another process, with an optional worker.
 
-    `url`: of the node's API. `failure`: why the node or the worker has ended by itself."""
+    Attributes:
+        url: The URL of the node's API.
+        failure: Why the node or the worker has stopped unexpectedly, or None.
+    """
 
     def __init__(
         self, app: Scheduler, given: dict[str, Any], work: dict[str, Any] | None, *, thread: bool
     ) -> None:
         self.app = app
         self.url = ""
-        self.node: Node | None = None  # None while another process carries it
+        self.node: Node | None = None  # None while another process hosts the node
         self.worker: Worker | None = None
         self.failure: str | None = None
         self._given = given
@@ -73,14 +76,15 @@ class Embedded:
             await self._close()
 
     async def ended(self) -> str | None:
-        """Returns when the node or the worker has ended: why, if by itself, None if it was told
-        to. On any event loop."""
+        """Waits, on any event loop, until the node or the worker has stopped. Returns the reason
+        for a failure, or None after a requested stop."""
         return await asyncio.shield(asyncio.wrap_future(self._end))
 
     async def ready(self, timeout: Duration = 30.0) -> None:
-        """Returns once the node takes jobs. TimeoutError says what is missing.
+        """Waits until the node accepts jobs, or raises a TimeoutError that says what is missing.
 
-        Nobody needs to wait for it: calls and workers do so by themselves."""
+        This is optional, because clients and workers retry by themselves.
+        """
         from ...clients.client import Client
         from ...clients.durations import to_seconds
 
@@ -94,8 +98,8 @@ class Embedded:
     # -- for hosts without one -------------------------------------------------------------------
 
     def start(self) -> Self:
-        """Runs everything on a thread of its own until `stop`, at the latest until the program
-        ends."""
+        """Starts everything on a background thread, which runs until `stop` or the program's
+        exit."""
         thread = LoopThread(_nothing)
         try:
             thread.run(self._open())
@@ -107,7 +111,8 @@ class Embedded:
         return self
 
     def stop(self) -> None:
-        """Returns when all is stopped; idempotent, and nothing in a forked child."""
+        """Stops everything and waits for that. It is idempotent, and does nothing in a forked
+        child."""
         _running.discard(self)
         thread, self._thread = self._thread, None
         if thread is not None and thread.is_alive:
@@ -123,28 +128,29 @@ class Embedded:
     # -- life ------------------------------------------------------------------------------------
 
     async def _open(self) -> None:
-        """Raises NodeStartError or SettingsError."""
+        """Starts or joins the node, and starts the worker. Raises NodeStartError or
+        SettingsError."""
         self._end, self.failure = concurrent.futures.Future(), None
         home = self._home = Home(self._given)
         if home.take():
-            await self._carry(home)
+            await self._host_node(home)
         else:
             self._use(await self._address_in(home))
             self._watch(self._follow(home))
         self._start_worker()
 
     async def _address_in(self, home: Home) -> str:
-        for _ in range(round(FIRST_TOLD_SECONDS / LOOK_SECONDS)):
+        for _ in range(round(ADDRESS_WAIT_SECONDS / POLL_SECONDS)):
             if (url := home.url()) is not None:
                 return url
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         raise TimeoutError(
-            f"another process has {home.folder} and does not say where its node is: it stands "
-            "still, or is about to end"
+            f"another process has locked {home.folder} and does not say where its node "
+            "is: that process is stuck or about to exit"
         )
 
-    async def _carry(self, home: Home) -> None:
-        """The node lives in this process from now on."""
+    async def _host_node(self, home: Home) -> None:
+        """Starts the node in this process."""
         from ...node import Node
 
         try:
@@ -165,17 +171,18 @@ class Embedded:
             self._fail(f"the node stopped: {why}")
 
     async def _follow(self, home: Home) -> None:
-        """Until this process has to carry the node, because the one that did has ended."""
+        """Follows the node's address until the hosting process exits, and then takes the node
+        over."""
         while not home.take():
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             url = home.url()
             if url is not None and url != self.url:  # its old port was taken meanwhile
                 self._use(url)
                 await self._stop_worker()
                 self._start_worker()
-        log.info("this process carries the node from now on")
+        log.info("this process hosts the node from now on")
         try:
-            await self._carry(home)
+            await self._host_node(home)
         except Exception as error:
             self._fail(f"the node could not start here: {error}")
 
@@ -214,7 +221,7 @@ class Embedded:
         self.worker = self._working = None
 
     async def _close(self) -> None:
-        """Whatever happens, all of it is stopped, and the next process may carry the node."""
+        """Stops all parts, even after an error, and releases the lock for the next process."""
         assert self._home is not None
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self._home.release)
@@ -225,7 +232,7 @@ class Embedded:
             self._end.set_result(None)
 
     async def _close_clients(self) -> None:
-        """Before the node, which would wait for what they have asked."""
+        """Closes the clients first, because the node would wait for their open requests."""
         await self.app.close()
         for client in self._replaced:
             await client.close()
@@ -245,7 +252,7 @@ async def _nothing() -> None:
     return
 
 
-_running: set[Embedded] = set()  # on threads of their own; whoever starts one need not keep it
+_running: set[Embedded] = set()  # Those on background threads. Callers need not keep a reference.
 
 
 def _stop_all() -> None:
@@ -253,8 +260,8 @@ def _stop_all() -> None:
         each.stop()
 
 
-# Before the interpreter ends all thread pools, which a node needs to stop in order: what was
-# registered last is called first, so their module has to be imported by now. `atexit` comes later.
+# A node needs thread pools to stop, and `atexit` runs after they are gone. These hooks run in
+# reverse order, so the thread pool module must have been imported by now.
 getattr(threading, "_register_atexit")(_stop_all)  # noqa: B009
 os.register_at_fork(after_in_child=_running.clear)
 
@@ -271,17 +278,27 @@ def embedded(
     grace: Duration = DEFAULT_GRACE_SECONDS,
     thread: bool = False,
 ) -> Embedded:
-    """A node, a client and a worker inside this program, from `async with` to its end.
+    """Runs a node, a client and a worker inside this program, and points `app` at that node.
 
-    >>> async with quorate.embedded(app, data="jobs"): ...      # beside the host's other work
-    >>> quorate.embedded(app, data="jobs").start()              # on a thread, for hosts that block
+        async with quorate.embedded(app, data="jobs"): ...  # on the host's event loop
+        quorate.embedded(app, data="jobs").start()  # on a thread, for blocking hosts
 
-    The application talks to this node. `data` is the folder that keeps the jobs ("data"); all
-    processes that name the same one share a node. Ports are free ones of the loopback interface
-    unless QUORATE_HTTP and QUORATE_LISTEN name them; all other settings can come from the
-    environment, too, or are given whole as `settings`. `worker`: whether jobs run here;
-    what follows it is what `Worker` takes. `thread`: on a thread and an event loop of their own,
-    for hosts whose handlers block theirs.
+    The node listens on free loopback ports, unless QUORATE_HTTP and QUORATE_LISTEN are set. Its
+    other settings also come from the environment. `slots`, `processes`, `queues` and `grace` are
+    passed to `Worker`.
+
+    Args:
+        app: The application.
+        data: The data folder, "data" by default. Processes with the same folder share one node.
+        settings: The node's complete settings, instead of `data` and the environment.
+        worker: Whether this process runs jobs.
+        thread: Uses a separate thread and event loop, for hosts whose handlers block their loop.
+
+    Returns:
+        An `Embedded`, which starts with `async with`, `with` or `start()`.
+
+    Raises:
+        ValueError: Both `data` and `settings` were given.
     """
     if settings is None:
         from ...node import Settings
@@ -292,7 +309,7 @@ def embedded(
     elif data is None:
         given = {name: getattr(settings, name) for name in settings.__struct_fields__}
     else:
-        raise ValueError("data is one of the settings: give it there")
+        raise ValueError("data is one of the settings: set it in settings= instead of passing both")
     work = {"slots": slots, "processes": processes, "queues": queues, "grace": grace}
     return Embedded(app, given, work if worker else None, thread=thread)
 

@@ -1,7 +1,7 @@
 """The data folder of an embedded node, which all processes of a service on one machine share.
 
-Whoever has its lock carries the node. The file beside it tells the others where that listens. A
-process that ends, in whatever way, gives up the lock with its life.
+The process that holds the folder's lock hosts the node, and writes its address to a file for the
+others. The operating system releases the lock when that process exits in any way.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 LOCK_FILE, ADDRESS_FILE = "embedded.lock", "embedded.json"
 LOOPBACK = "127.0.0.1"
 WILDCARDS = {"0.0.0.0": LOOPBACK, "[::]": "[::1]"}
-# Below those that operating systems give to outgoing connections: one of these would have the port
-# of a node that is away for a moment.
+# Below the ephemeral range, so that no outgoing connection takes the port while the node restarts.
 PORTS = range(20_000, 32_000)
 PORT_TRIES = 100
 
@@ -31,7 +30,7 @@ _held: set[int] = set()  # descriptors of locks
 
 
 def _forget_locks() -> None:
-    """In a forked child: the lock is its parent's, and must end with that one."""
+    """Closes the locks in a forked child, so that they are released when the parent exits."""
     for descriptor in _held:
         os.close(descriptor)
     _held.clear()
@@ -41,7 +40,7 @@ os.register_at_fork(after_in_child=_forget_locks)
 
 
 class _Address(msgspec.Struct):
-    http: str  # where the API is, or was last
+    http: str  # the current or last address of the API
 
 
 def _is_free(address: str) -> bool:
@@ -56,7 +55,7 @@ def _is_free(address: str) -> bool:
 
 
 def _free_address(*taken: str) -> str:
-    """On the loopback interface."""
+    """Returns a free loopback address other than `taken`."""
     for _ in range(PORT_TRIES):
         address = f"{LOOPBACK}:{random.choice(PORTS)}"
         if address not in taken and _is_free(address):
@@ -65,23 +64,23 @@ def _free_address(*taken: str) -> str:
 
 
 def _from_here(address: str) -> str:
-    """Where a process of this machine finds what listens there."""
+    """Replaces a wildcard host with the loopback address, so that clients can connect."""
     host, _, port = address.rpartition(":")
     return f"{WILDCARDS.get(host, host)}:{port}"
 
 
 class Home:
-    """Of one process; `take` and `release` are its turn with the node."""
+    """One process's access to the data folder. It hosts the node between `take` and `release`."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        """`given`: the settings of the node that were set by anybody."""
+        """`given` holds the node settings that were set explicitly."""
         self._given = dict(given)
         self.folder = Path(given.get("data", "data"))
         self.folder.mkdir(parents=True, exist_ok=True)
         self._lock = -1
 
     def take(self) -> bool:
-        """Whether this process carries the node from now on."""
+        """Tries to take the lock, and returns whether this process now hosts the node."""
         descriptor = os.open(self.folder / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -93,7 +92,7 @@ class Home:
         return True
 
     def release(self) -> None:
-        """Idempotent."""
+        """Releases the lock. The call is idempotent."""
         if self._lock in _held:
             _held.remove(self._lock)
             fcntl.flock(self._lock, fcntl.LOCK_UN)  # a child just forked still has the descriptor
@@ -101,19 +100,21 @@ class Home:
         self._lock = -1
 
     def settings(self) -> Settings:
-        """Of the node that is about to start here, with free ports where none were named; told to
-        the other processes. The ports stay the same from start to start if they can.
+        """Returns the settings of the node that is about to start, and publishes its address.
 
-        Raises SettingsError."""
+        Ports that were not set are reused from the last start if possible, or else chosen freely.
+        Raises SettingsError.
+        """
         from ...node import Settings, SettingsError, owner_of
 
         given = {**self._given, "data": self.folder}
         if "listen" not in given:
             if given.get("peers"):
                 raise SettingsError(
-                    "peers is set, but not listen: name the address under which they find this node"
+                    "peers is set, but not listen: set the address at which the peers "
+                    "reach this node"
                 )
-            owner = owner_of(self.folder)  # a node's address is its name, for good
+            owner = owner_of(self.folder)  # A node's address is its permanent identity.
             given["listen"] = owner if owner and _is_free(owner) else _free_address()
             given.setdefault("advertise", owner or given["listen"])
         if "http" not in given:
@@ -125,20 +126,20 @@ class Home:
         return settings
 
     def url(self) -> str | None:
-        """Where the node is, as far as it was told."""
-        told = self._written_address()
-        return told and f"http://{told}"
+        """Returns the published URL of the node, or None."""
+        address_text = self._written_address()
+        return address_text and f"http://{address_text}"
 
     def _written_address(self) -> str | None:
         try:
             return msgspec.json.decode(
                 (self.folder / ADDRESS_FILE).read_bytes(), type=_Address
             ).http
-        except (OSError, msgspec.DecodeError):  # not yet, or not whole after a loss of power
+        except (OSError, msgspec.DecodeError):  # not written yet, or cut short by a power loss
             return None
 
     def _write_address(self, http: str) -> None:
-        """Readers find the old text or the new one."""
+        """Replaces the address file atomically."""
         draft = self.folder / f"{ADDRESS_FILE}.new"
         draft.write_bytes(msgspec.json.encode(_Address(http)))
         draft.replace(self.folder / ADDRESS_FILE)
