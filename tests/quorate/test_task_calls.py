@@ -116,8 +116,16 @@ def test_a_submission_is_written_like_a_call(
         (lambda: resize.job("a", priority=3), TypeError, "both an argument and an option"),
         (lambda: merge.job({}, key="k"), TypeError, r"payload=\{'key': ...\}.*with_options\(key="),
         (lambda: first.job(priority=3), TypeError, "give the argument by position"),
-        (lambda: resize.job(payload={"photo": "a"}, width=3), TypeError, r"no others \(width"),
-        (lambda: resize.job("a", payload={"width": 3}), TypeError, r"no others \(by position"),
+        (
+            lambda: resize.job(payload={"photo": "a"}, width=3),
+            TypeError,
+            r"not pass any others \(width",
+        ),
+        (
+            lambda: resize.job("a", payload={"width": 3}),
+            TypeError,
+            r"not pass any others \(by position",
+        ),
         (lambda: resize.job({"photo": 7}), PayloadInvalid, r"got `int` - at `\$\.photo`"),
         (lambda: resize.job(width=3), PayloadInvalid, "missing required field `photo`"),
         (lambda: nothing.job(3), PayloadInvalid, "takes no payload"),

@@ -16,7 +16,6 @@ from ...errors import NonRetryable
 from . import names
 from .names import Name
 from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
-
 if TYPE_CHECKING:
     from uuid import UUID
     from ..context import Context
@@ -25,132 +24,102 @@ if TYPE_CHECKING:
     from .mailbox import Message
     from .questions import Answer
     from .tries import Options
-P = ParamSpec("P")
-R = TypeVar("R")
+P = ParamSpec('P')
+R = TypeVar('R')
 
 class PlainCalls:
+
     @overload
-    def run(
-        self,
-        name: Name,
-        function: Callable[P, Coroutine[Any, Any, R]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> R: ...
+    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
     @overload
-    def run(
-        self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> R: ...
-    def with_options(
-        self, *, max_retries: int | None = None, timeout: Duration | None = None
-    ) -> PlainStepCaller:
+    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
+    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None) -> PlainStepCaller:
         """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
 
-        Args:
-            max_retries: How often the step is retried. Defaults to the job's `max_retries`.
-            timeout: The time limit of each try. By default only the job's timeout applies."""
+Args:
+    max_retries: How often the step is retried. Defaults to the job's `max_retries`.
+    timeout: The time limit of each try. By default only the job's timeout applies."""
         ...
 
-    def sleep(
-        self, name: Name, duration: Duration | None = None, *, until: datetime | None = None
-    ) -> None:
+    def sleep(self, name: Name, duration: Duration | None=None, *, until: datetime | None=None) -> None:
         """Waits for a duration, or `until` a time, which may have passed already. The function
-        takes no slot meanwhile, and leaves its worker if the sleep is long."""
+takes no slot meanwhile, and leaves its worker if the sleep is long."""
         ...
 
-    def now(self, name: Name | None = None) -> datetime:
+    def now(self, name: Name | None=None) -> datetime:
         """Returns the current time in UTC. It is saved like a step, so a resumed function gets the
-        same value. Calls without a name are numbered in their order."""
+same value. Calls without a name are numbered in their order."""
         ...
 
-    def uuid(self, name: Name | None = None) -> UUID:
+    def uuid(self, name: Name | None=None) -> UUID:
         """Returns a random UUID. It is saved, so a resumed function gets the same value."""
         ...
 
-    def random(self, name: Name | None = None) -> float:
+    def random(self, name: Name | None=None) -> float:
         """Returns a random number in [0, 1). It is saved, so a resumed function gets the same
-        value."""
+value."""
         ...
 
     def patched(self, name: Name) -> bool:
         """Chooses between new and old code after a deploy. It is False for a job that had passed
-        this point before the call was added, and True for all other jobs."""
+this point before the call was added, and True for all other jobs."""
         ...
 
     def event(self, name: Name, *events: str, timeout: Duration) -> Event | None:
         """Waits for an event that is sent after the job's creation.
 
-        The job receives each event once, in order.
+The job receives each event once, in order.
 
-        Args:
-            name: The name of the wait. Without `events`, it is also the name of the event.
-            *events: The names of the events. The first to arrive ends the wait.
-            timeout: How long to wait.
+Args:
+    name: The name of the wait. Without `events`, it is also the name of the event.
+    *events: The names of the events. The first to arrive ends the wait.
+    timeout: How long to wait.
 
-        Returns:
-            The event, or None after the timeout."""
+Returns:
+    The event, or None after the timeout."""
         ...
 
     @overload
-    def call(self, name: Name, task: Task[R], /, *args: Any, **kwargs: Any) -> R: ...
+    def call(self, name: Name, task: Task[R], /, *args: Any, **kwargs: Any) -> R:
+        ...
+
     @overload
-    def call(self, name: Name, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    def call(self, name: Name, task: str, /, *args: Any, **kwargs: Any) -> Any:
+        ...
+
     def renamed(self, old: Name, new: Name) -> None:
         """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
-        it before the step."""
+it before the step."""
         ...
 
     @property
     def step_key(self) -> str:
         """An idempotency key of the running step, for external systems. It is the same in every
-        attempt, and changes if an operator has the step repeated. Raises LookupError outside a
-        step."""
+attempt, and changes if an operator has the step repeated. Raises LookupError outside a
+step."""
         ...
 
     @overload
-    def ask(
-        self,
-        question: str,
-        returns: type[R],
-        *,
-        timeout: Duration,
-        to: str | None = None,
-        remind: Duration | None = None,
-        text: str = "",
-        name: Name | None = None,
-    ) -> Answer[R] | None: ...
+    def ask(self, question: str, returns: type[R], *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[R] | None:
+        ...
+
     @overload
-    def ask(
-        self,
-        question: str,
-        returns: Any,
-        *,
-        timeout: Duration,
-        to: str | None = None,
-        remind: Duration | None = None,
-        text: str = "",
-        name: Name | None = None,
-    ) -> Answer[Any] | None: ...
+    def ask(self, question: str, returns: Any, *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[Any] | None:
+        ...
+
     @overload
-    def receive(
-        self,
-        name: Name,
-        kind: type[R],
-        *,
-        timeout: Duration,
-        topic: str | Sequence[str] = "default",
-    ) -> Message[R] | None: ...
+    def receive(self, name: Name, kind: type[R], *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[R] | None:
+        ...
+
     @overload
-    def receive(
-        self,
-        name: Name,
-        kind: Any = Any,
-        *,
-        timeout: Duration,
-        topic: str | Sequence[str] = "default",
-    ) -> Message[Any] | None: ...
-    def reply(self, message: Message[Any] | str, value: Any = None) -> None:
+    def receive(self, name: Name, kind: Any=Any, *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[Any] | None:
+        ...
+
+    def reply(self, message: Message[Any] | str, value: Any=None) -> None:
         """Answers a received message, or the message with this id. Its sender gets `value`."""
         ...
 
@@ -160,36 +129,28 @@ class PlainCalls:
 
     def publish(self, name: str, value: Any) -> None:
         """Sets a state that clients read with `handle.state(name)`, also while the function sleeps
-        and after it has ended."""
+and after it has ended."""
         ...
 
     def close_mailbox(self) -> None:
         """Refuses further messages. Those that were accepted can still be received, so a function
-        that closes its mailbox and then empties it leaves no message behind."""
+that closes its mailbox and then empties it leaves no message behind."""
         ...
 
-    def inheriting(
-        self, *, metadata: bool = True, keys: bool = False
-    ) -> AbstractContextManager[None]:
+    def inheriting(self, *, metadata: bool=True, keys: bool=False) -> AbstractContextManager[None]:
         """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
-        over from this job. Outside of such a block they inherit the metadata, but not the keys."""
+over from this job. Outside of such a block they inherit the metadata, but not the keys."""
         ...
 
     def part(self, *names_: Name) -> AbstractContextManager[None]:
         """Prefixes the names of all steps in a block: `with ctx.part("invoice", 7):`."""
         ...
-
 class PlainStepCaller:
+
     @overload
-    def run(
-        self,
-        name: Name,
-        function: Callable[P, Coroutine[Any, Any, R]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> R: ...
+    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
+
     @overload
-    def run(
-        self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> R: ...
+    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        ...
