@@ -1,4 +1,7 @@
-"""Leader duties and node-local services as asyncio actors under a supervisor.
+"""The leader's duties and each node's background services.
 
-Actors never cross machines: between nodes there is only the Raft log, snapshots and HTTP.
+Most of them are actors: an `Actor` is an asyncio task with a bounded mailbox, and a `Supervisor`
+restarts it after a crash. A restarted actor rebuilds its data from the replicated state. Actors
+change that state only by proposing commands, and never send messages to actors on other nodes.
+`Services` is the interface through which the HTTP API uses this package.
 """

@@ -1,7 +1,7 @@
-"""The actor: one task, one bounded mailbox, no shared locks.
+"""The base class of actors: one asyncio task with one bounded mailbox.
 
-`tell` never blocks and says when the mailbox is full; a crash ends the task and the supervisor
-starts the actor anew, which then rebuilds what it needs from state in `on_start`.
+`tell` never blocks. If an actor crashes, the supervisor restarts it, and `on_start` rebuilds the
+actor's data from the replicated state.
 """
 
 from __future__ import annotations
@@ -11,15 +11,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-MESSAGES_PER_TURN = 64  # then others run: a thousand schedules of one minute must not stop the node
+# Yield to the event loop after this many, so that a burst cannot stall the node.
+MESSAGES_PER_TURN = 64
 
 
 class Actor:
-    """Subclasses define `on_start`, `receive` and, if they hold resources, `on_stop`. Messages are
-    wake-ups, as what there is to do stands in the state."""
+    """An asyncio task that handles the messages in its mailbox one at a time.
+
+    Subclasses define `on_start`, `receive` and, if they hold resources, `on_stop`. Most messages
+    are only wake-ups, because the actor finds its work in the replicated state.
+    """
 
     name = "actor"
-    mailbox_max = 1  # a second wake-up before the first was handled says nothing new
+    mailbox_max = 1  # One pending wake-up is enough.
 
     def __init__(self) -> None:
         self._mailbox: deque[Any] = deque()
@@ -28,7 +32,7 @@ class Actor:
         self._timer: asyncio.TimerHandle | None = None
 
     def tell(self, message: Any) -> bool:
-        """Queue a message; False when the mailbox is full: shed load or coalesce."""
+        """Queue a message. Return False and drop the message if the mailbox is full."""
         if len(self._mailbox) >= self.mailbox_max:
             return False
         self._mailbox.append(message)
@@ -38,21 +42,21 @@ class Actor:
 
     @property
     def waiting(self) -> int:
-        """Messages in the mailbox."""
+        """The number of messages in the mailbox."""
         return len(self._mailbox)
 
     def _call_in(self, delay_s: float, call: Callable[..., object], *args: object) -> None:
-        """Once, unless the actor stops before."""
+        """Schedule one call after `delay_s`. Stopping the actor cancels the call."""
         self._timer = asyncio.get_running_loop().call_later(delay_s, call, *args)
 
     def _cancel_call(self) -> None:
-        """Whatever `_call_in` was told last."""
+        """Cancel the call that `_call_in` scheduled last."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     async def on_start(self) -> None:
-        """Rebuild from state. Runs at every start, also after a crash."""
+        """Rebuild the actor's data from the state. Runs at every start, also after a crash."""
 
     async def receive(self, message: Any) -> None:
         """Handle one message. An exception restarts the actor."""
@@ -61,7 +65,7 @@ class Actor:
         """Release what `on_start` acquired."""
 
     async def run(self) -> None:
-        """The actor's life; ends by cancellation or by an exception."""
+        """Handle messages until the task is cancelled or a handler raises an exception."""
         self._mailbox.clear()
         self._active = True
         try:

@@ -1,6 +1,7 @@
-"""Which queues fill the leader's memory: those are refused more jobs first, and the rest goes on.
+"""Estimates which queues use most of the leader's memory.
 
-Looked up only while memory runs short, and a few times a minute then.
+When memory runs short, submissions to those queues are rejected first. The estimate is refreshed
+only during a shortage, with a pause between scans.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from cluster.machine.jobs.storage.backlogs import ROW_BYTES, backlogs
 from cluster.machine.state import State
 
 PAUSE_MS = 2_000
-IDLE_FACTOR = 20  # so at most a twentieth of the time goes into looking
+IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
 
 
 class Backlogs:
-    """One a node."""
+    """A node's cached estimate of the bytes in each queue's backlog."""
 
     def __init__(self) -> None:
         self._sizes: Counter[str] = Counter()
         self._total = 0
         self._due_ms = 0
-        self._look: asyncio.Task[None] | None = None
+        self._scan_task: asyncio.Task[None] | None = None
 
     def refresh(self, state: State, clock: Clock) -> None:
-        """Looks in the background, if the last time was long enough ago."""
-        if self._look is None and clock.monotonic_ms() >= self._due_ms:
-            self._look = asyncio.create_task(self._find(state, clock))
+        """Start a background scan, unless the last scan was too recent."""
+        if self._scan_task is None and clock.monotonic_ms() >= self._due_ms:
+            self._scan_task = asyncio.create_task(self._find(state, clock))
 
     async def _find(self, state: State, clock: Clock) -> None:
         slices = Slices(clock)
@@ -38,10 +39,10 @@ class Backlogs:
             self._total = self._sizes.total()
         finally:
             pause_ms = max(PAUSE_MS, IDLE_FACTOR * slices.worked_ms)
-            self._due_ms, self._look = clock.monotonic_ms() + pause_ms, None
+            self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
 
     def is_large(self, queue: str, jobs: int) -> bool:
-        """Whether a queue with so many jobs takes as much as an even part for each, or more. So it
-        is with all until somebody has looked."""
+        """Return whether a queue with `jobs` jobs is at least as large as the average backlog.
+        Before the first scan, every queue counts as large."""
         size = max(self._sizes[queue], jobs * ROW_BYTES)
         return size * len(self._sizes) >= self._total

@@ -1,6 +1,7 @@
-"""Threads for what may hang for long: a process that ends does not wait for them.
+"""Runs blocking calls in daemon threads, so that a hung call does not delay process exit.
 
-It does for those of `asyncio.to_thread`, so a node whose store is down would take minutes to stop.
+A process waits for the threads of `asyncio.to_thread`. With those, a node whose backup store is
+down would take minutes to stop.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ T = TypeVar("T")
 
 
 async def apart(work: Callable[[], T]) -> T:
-    """Its result. It may be cut off anywhere when the process ends, and goes on when the caller is
-    cancelled."""
+    """Run `work` in a daemon thread and return its result. Cancelling the caller does not stop the
+    thread, and process exit may interrupt it at any point."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             future.set_result(work())
-        except BaseException as error:  # the caller's, whatever it is
+        except BaseException as error:  # Re-raised in the caller.
             future.set_exception(error)
 
     threading.Thread(target=run, name="apart", daemon=True).start()

@@ -1,7 +1,7 @@
-"""What the leader tells of the whole cluster, so that a sum over all nodes is right.
+"""Cluster-wide Prometheus metrics that only the leader counts, so that sums over nodes are right.
 
-A job that ended is counted by the node that led then, and by no other. Counts begin with the
-process, as Prometheus expects; entries that are replayed at a start count nothing.
+A finished job is counted only by the node that was the leader at that time. Counters start at zero
+with the process, and entries that are replayed at startup are not counted.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from cluster.projections.outcomes import ended_by_task
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-TASKS_MAX = 1_000  # pairs of queue and name; those that come later are counted without names
-LABELS_MAX = 1_000  # queues and schedules shown, those first that have waited for longest
+TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
+LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.
 
 Writer = Callable[[], Iterable["Metric"]]
 
 
 class Leading:
-    """Fed with effects. `take` is called on the loop, and what it returns in a thread."""
+    """Collects the leader's metrics from effects. Call `take` on the event loop, and call the
+    function that it returns in a thread."""
 
     feeds_on = ("jobs_finished",)
 
@@ -71,16 +72,18 @@ class Leading:
         return lambda: [_ended(ended), self._free(), _ages(due(), now_ms), *_successes(succeeded())]
 
     def _free(self) -> Metric:
-        """The free space on this node's disk. A disk that does not answer holds up only the request
-        that asks."""
+        """Return the free disk space. This runs in a thread, so a hung disk blocks only the
+        scrape."""
         free = shutil.disk_usage(self._folder).free
-        return gauge("quorate_disk_free_bytes", "Free for the data folder", free)
+        return gauge(
+            "quorate_disk_free_bytes", "Free space on the disk that holds the data folder", free
+        )
 
 
 def _ended(counts: dict[tuple[str, str, int], int]) -> Metric:
     family = counter(
         "quorate_jobs_ended",
-        "Jobs that ended for good while this node led",
+        "Jobs that reached a final state while this node was the leader",
         labels=["queue", "name", "outcome"],
     )
     for (queue, name, state), count in sorted(counts.items()):
@@ -91,7 +94,7 @@ def _ended(counts: dict[tuple[str, str, int], int]) -> Metric:
 def _ages(due_ms: dict[str, int], now_ms: int) -> Metric:
     family = gauge(
         "quorate_oldest_ready_seconds",
-        "For how long the oldest ready job of a queue has been due",
+        "How long the oldest ready job of the queue has been due",
         labels=["queue"],
     )
     for queue, at_ms in nsmallest(LABELS_MAX, due_ms.items(), key=lambda item: item[1]):
@@ -102,12 +105,12 @@ def _ages(due_ms: dict[str, int], now_ms: int) -> Metric:
 def _successes(times: dict[str, tuple[int, int]]) -> list[Metric]:
     succeeded = gauge(
         "quorate_schedule_last_success_timestamp_seconds",
-        "When a run of the schedule last succeeded; 0: none that is remembered did",
+        "When a run of the schedule last succeeded, or 0 if no success is recorded",
         labels=["schedule"],
     )
     created = gauge(
         "quorate_schedule_created_timestamp_seconds",
-        "When a schedule without a success was created",
+        "When the schedule was created; exported only for schedules without a recorded success",
         labels=["schedule"],
     )
     for schedule_id, (at_ms, created_ms) in nsmallest(

@@ -1,7 +1,7 @@
-"""What the HTTP edge may ask of a node: the one seam between `cluster.api` and everything below.
+"""The interface between the HTTP API (`cluster.api`) and the rest of a node.
 
-Errors that `propose` and the worker registry raise are here too, so that the edge maps each to a
-status once.
+This module also defines the errors that the proposer and the worker registry raise, so that the API
+maps each error to an HTTP status in one place.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 
 class NotLeader(Exception):
-    """This node does not lead (any more); nothing was changed. `leader_http` may be None."""
+    """This node is not the leader, and nothing was changed. `leader_http` is None if the leader is
+    unknown."""
 
     def __init__(self, leader_http: str | None) -> None:
         super().__init__(f"not the leader; leader: {leader_http}")
@@ -54,7 +55,7 @@ class NotLeader(Exception):
 
 
 class Overloaded(Exception):
-    """Too much is waiting already; nothing was changed. Try again after `retry_after_s`."""
+    """The node has too much pending work, and nothing was changed. Retry after `retry_after_s`."""
 
     def __init__(self, reason: str, retry_after_s: int = 1) -> None:
         super().__init__(reason)
@@ -62,7 +63,7 @@ class Overloaded(Exception):
 
 
 class DiskFull(Overloaded):
-    """A majority of disks, or the leader's, takes no more; nothing was changed."""
+    """The disk of the leader, or the disks of a majority, are full. Nothing was changed."""
 
 
 class OutcomeUnknown(Exception):
@@ -70,18 +71,18 @@ class OutcomeUnknown(Exception):
 
 
 class LevelTooLow(Exception):
-    """A member of an older release could not read this; nothing was changed."""
+    """The command needs a higher feature level than the cluster has. Nothing was changed."""
 
     def __init__(self, command: str, needed: int, level: int) -> None:
         self.cure = (
-            f"needs feature level {needed}, the cluster is at {level}: run releases that "
-            "know it on all nodes, then `quorate cluster upgrade`"
+            f"needs feature level {needed}, the cluster is at {level}: install a release "
+            "that supports this level on all nodes, then run `quorate cluster upgrade`"
         )
         super().__init__(f"{command} {self.cure}")
 
 
 class AttemptError(Struct, array_like=True, frozen=True, gc=False):
-    """A failure as a worker reports it, in wire order."""
+    """A failed attempt as a worker reports it. The field order is part of the wire format."""
 
     job_id: int
     attempt: int
@@ -89,32 +90,33 @@ class AttemptError(Struct, array_like=True, frozen=True, gc=False):
     error_message: str
     retryable: bool = True
     log: str | None = None
-    retry_after_ms: int | None = None  # when a retry is of use, if the worker knows
-    postpones: bool = False  # it is too early for the job: nothing has failed
+    retry_after_ms: int | None = None  # The retry delay that the worker asks for, if any.
+    postpones: bool = False  # The task asks to run later. This does not count as a failure.
 
 
 class Sink(Protocol):
-    """Where a worker's connection takes what the leader sends. Calls never block or raise."""
+    """Receives the leader's messages for one worker connection. Methods never block or raise."""
 
     def send_jobs(self, jobs: Assigned) -> None: ...
     def send_cancel(self, attempts: list[tuple[int, int]]) -> None: ...
     def send_stop(self, attempts: list[tuple[int, int]]) -> None:
-        """As a cancellation, but the worker shall say how each of them ended."""
+        """Ask the worker to stop these attempts and, unlike `send_cancel`, to report each
+        outcome."""
 
     def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """Something has ended that the functions of these waited for."""
+        """Notify the worker that a wait of these attempts' durable functions has ended."""
 
     def send_drain(self) -> None: ...
     def heard(self) -> None:
-        """The worker lives, although it says nothing here."""
+        """Note that the worker is alive, although this connection is silent."""
 
     def close_moved(self, leader_http: str | None) -> None:
-        """This node leads no more: tell the worker where to go and close."""
+        """Redirect the worker to the leader at `leader_http`, and close the connection."""
 
 
 @dataclass
 class Services:
-    """Everything the edge uses. Built by the node's composition root."""
+    """The parts of a node that the HTTP API uses. `cluster.node` builds this object."""
 
     settings: Settings
     clock: Clock
@@ -140,12 +142,11 @@ class Services:
     closures: Closures
     under_way: UnderWay = field(default_factory=UnderWay)
     backlogs: Backlogs = field(default_factory=Backlogs)
-    looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)  # the whole state
+    # Held during a full scan of the state.
+    looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)
     draining: bool = False
-    log_readers: int = 0  # who apply the log beside the cluster
-    backup_scheduler: BackupScheduler | None = (
-        None  # of backups; None where there is no folder for them
-    )
+    log_readers: int = 0  # The number of log replays in progress.
+    backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
 
     def __post_init__(self) -> None:
         self.step_room = StepRoom(lambda: self.raft.state, self.settings)

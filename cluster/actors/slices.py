@@ -1,4 +1,4 @@
-"""Long calculations on the loop, in slices: heartbeats and answers leave in between."""
+"""Splits long computations into time slices, so that the event loop stays responsive."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from cluster.clock import Clock
 T = TypeVar("T")
 
 SLICE_MS = 4
-SLICE_STEPS = 64  # also where the clock stands still, as in simulations
+SLICE_STEPS = 64  # Also ends a slice when the clock stands still, as in simulations.
 
 
 class Slices:
-    """Counts steps and watches the clock; `step` lets others run when a slice is over."""
+    """Tracks one computation. `step` yields to the event loop when the time slice is used up."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -25,7 +25,7 @@ class Slices:
 
     @property
     def worked_ms(self) -> int:
-        """How long all slices took, without the time for which others ran."""
+        """The time spent in this computation, without the time in which other tasks ran."""
         return self._past_ms + self._clock.monotonic_ms() - self._begun_ms
 
     async def step(self) -> None:
@@ -39,7 +39,7 @@ class Slices:
         self._begun_ms = self._clock.monotonic_ms()
 
     async def run(self, work: Generator[None, None, T]) -> T:
-        """Drives a generator that yields between its steps; what it returns."""
+        """Run a generator that yields between its steps, and return its return value."""
         while True:
             try:
                 next(work)

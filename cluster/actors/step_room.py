@@ -1,14 +1,14 @@
-"""Decides when durable functions must wait because their step results might not fit.
+"""Applies backpressure to durable functions when their step results might not fit.
 
-The state machine refuses a record only at its hard limit, when the step has already run. The
-leader therefore holds functions back earlier, at two marks:
+The state machine rejects a record only at its hard limit, when the step has already run. The leader
+therefore holds functions back earlier, at two watermarks:
 
-* At the first mark, new functions wait. The room above it lets the others finish.
-* At the second mark, every function waits before its next step. The room above it takes the
-  results of the steps that are running. Only functions that finish give room back, so a few at a
-  time get a turn to go on, as long as the state machine is certain to take their results.
+* At the first watermark, new functions wait. The space above it lets the others finish.
+* At the second watermark, every function waits before its next step. The space above it holds the
+  results of the steps that are running. Only functions that finish free space, so a few at a time
+  get a *turn* to continue, as long as the state machine is certain to accept their results.
 
-Nothing here is replicated. Workers learn the decision from the answers to their own requests.
+Nothing here is replicated. Workers learn the decision from the responses to their own requests.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from cluster.settings import Settings
 NEW_FUNCTIONS_MARK = 13 / 16  # of the limit
 ALL_STEPS_MARK = 15 / 16
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
-ATTEMPTS_PER_SECOND = 100  # that all waiting functions together spend on asking for room
+ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask for space.
 FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
-DISK_MATTERS_BYTES = 256 << 20  # of all records
+DISK_MATTERS_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
 DISK_CHECK_MS = 1_000
-TURNS_MAX = 8  # functions of one tenant that go on above the second mark
-TURN_BYTES = 64 << 20  # More than one largest result for each of them.
+TURNS_MAX = 8  # Functions per tenant that may continue above the second watermark.
+TURN_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
 TURN_MS = 60_000  # A function that saves nothing for so long loses its turn.
-WAITING_TURN_MS = 5_000  # The same, for a function with an open wait.
+WAITING_TURN_MS = 5_000  # Replaces TURN_MS for a function with an open wait.
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
 
 
 class Turn(NamedTuple):
-    """How many records a function that has a turn has saved, and since when."""
+    """A function's permission to continue: its record count, and when that count last changed."""
 
     records: int
     since_ms: int
 
 
 class StepRoom:
-    """Reads the state of one node. Two things are limited: the part of the records that is in
-    memory, by the machine, and all their bytes, by the setting `step_results_max_mb`."""
+    """Decides from the local state whether there is space for more step results. The state machine
+    limits the bytes in memory, and the setting `step_results_max_mb` limits the total."""
 
     def __init__(self, state: Callable[[], State], settings: Settings) -> None:
         self._state = state
@@ -58,18 +58,18 @@ class StepRoom:
         self._turns: dict[str, dict[int, Turn]] = {}  # by tenant and job
 
     def share(self, size: int, large: int) -> float:
-        """The part of the cluster's room that records of this size take, if `large` bytes of them
-        are in large values."""
+        """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
+        of those bytes are in large values."""
         in_memory = size - large if self._state().level >= ISOLATION else size
         return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
 
     def fill(self, tenant: str | None = None) -> float:
-        """As `limit_fill`, or more if the disk is short of space."""
+        """Return `limit_fill`, or a higher fraction if the disk is short of space."""
         return max(self._disk_fill(), self.limit_fill(tenant))
 
     def limit_fill(self, tenant: str | None = None) -> float:
-        """The part of its limit that a tenant has used; without a name, of the fullest tenant. A
-        tenant's limit is SHARE times the room that is still free."""
+        """Return the fraction of its limit that a tenant uses (by default, the fullest tenant). A
+        tenant's limit is SHARE times the space that is still free."""
         functions = self._state().tables.functions
         sizes, large = functions.bytes_of, functions.large
         fills = (
@@ -82,8 +82,8 @@ class StepRoom:
         return max(fills, default=0.0)
 
     def _disk_fill(self) -> float:
-        """New functions also wait when the next snapshots might not fit on the disk. The others go
-        on, because only their end gives space back."""
+        """Return a fill level that makes new functions wait if the next snapshots might not fit on
+        the disk. Started functions continue, because they free space only by finishing."""
         state = self._state()
         size = state.tables.functions.size_bytes
         if size < DISK_MATTERS_BYTES:
@@ -102,8 +102,8 @@ class StepRoom:
         return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
 
     def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:
-        """How long this job's function must wait before it asks again. 0: it may start a step.
-        A caller that only reports on the job passes `takes_turn=False`."""
+        """Return how long this job's function must wait before it asks again, or 0 if it may start
+        a step. A caller that only reports on the job passes `takes_turn=False`."""
         if self.is_ample:
             return 0.0
         tables = self._state().tables
@@ -122,8 +122,9 @@ class StepRoom:
         return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
 
     def _may_have_turn(self, row: Function) -> bool:
-        """Turns may exceed the setting by TURN_BYTES, and stay as far below the machine's limits.
-        A function that fills the room by itself gets no turn."""
+        """Return whether the function is eligible for a turn. Turns may exceed the setting by
+        TURN_BYTES, and must stay TURN_BYTES below the state machine's limits. A function that fills
+        the space by itself gets no turn."""
         state = self._state()
         functions, large = state.tables.functions, state.tables.functions.large
         if not row.records or row.size + row.size // SHARE >= ALL_STEPS_MARK * self._limit_bytes:
@@ -138,7 +139,8 @@ class StepRoom:
         )
 
     def _has_turn(self, row: Function, takes_turn: bool) -> bool:
-        """A function keeps its turn until it ends or stops saving steps."""
+        """Return whether the function has a turn. It keeps the turn until it ends or stops saving
+        steps."""
         state = self._state()
         turns = self._turns.setdefault(row.tenant, {})
         for job_id, turn in [*turns.items()]:
@@ -156,7 +158,8 @@ class StepRoom:
         return row.job_id in turns
 
     def warnings(self) -> list[str]:
-        """One sentence while functions wait. It names nobody, so anybody may read it."""
+        """Return a warning while functions are held back. It names no tenant, so anybody may read
+        it."""
         fill = 0.0 if self.is_ample else self.fill()
         if fill < NEW_FUNCTIONS_MARK:
             return []

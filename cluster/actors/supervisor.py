@@ -1,7 +1,7 @@
-"""Keeps actors alive: a crashed one is restarted, one that keeps crashing ends the whole group.
+"""Restarts crashed actors.
 
-The tree is data: a group is a list of actors, and groups start and stop as one. Leader duties are
-such a group. At most `RESTARTS_MAX` restarts of an actor in `WINDOW_S`, then `on_give_up`.
+A supervisor starts and stops a list of actors as one group, such as the leader's duties. If an
+actor crashes more than `RESTARTS_MAX` times in `WINDOW_S`, the supervisor calls `on_give_up`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WINDOW_S = 60.0
 
 
 class Supervisor:
-    """One-for-one supervision of a group of actors."""
+    """Supervises a group of actors, and restarts only the actor that crashed (one-for-one)."""
 
     def __init__(self, actors: Sequence[Actor], on_give_up: Callable[[str], None]) -> None:
         self._actors = actors
@@ -33,7 +33,7 @@ class Supervisor:
         return bool(self._tasks)
 
     def waiting(self) -> dict[str, int]:
-        """Messages in each mailbox."""
+        """Return the number of messages in each actor's mailbox."""
         return {f"{actor.name}.mailbox": actor.waiting for actor in self._actors}
 
     def start(self) -> None:
@@ -45,7 +45,7 @@ class Supervisor:
                 )
 
     def stop(self) -> list[asyncio.Task[None]]:
-        """Stop at once; the returned tasks are done when every `on_stop` has run."""
+        """Cancel all actors. The returned tasks are done when every `on_stop` has run."""
         tasks = list(self._tasks.values())
         self._tasks.clear()
         for task in tasks:
@@ -64,10 +64,10 @@ class Supervisor:
                 await actor.run()
             except asyncio.CancelledError:
                 raise
-            except Exception:  # whatever it is, the other actors go on
+            except Exception:  # A crash must not affect the other actors.
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
-                    log.exception("actor %s failed to stop in order", actor.name)
+                    log.exception("actor %s raised an exception while it was stopping", actor.name)
                     return
                 log.exception("actor %s crashed; restarting it", actor.name)
             now = loop.time()

@@ -1,4 +1,4 @@
-"""What does not work for the time being: told once in the log, and shown while it lasts."""
+"""Tracks ongoing problems. Each is logged once and shown as a warning while it lasts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ class _Trouble:
 
 
 class Troubles:
-    """By name. `now_ms` is a clock that never jumps, `tell` gets each new reason once."""
+    """The ongoing problems, by name. `now_ms` is a monotonic clock. `tell` is called once with each
+    new reason."""
 
     def __init__(self, now_ms: Callable[[], int], tell: Callable[[str], None]) -> None:
         self._now_ms = now_ms
@@ -21,7 +22,7 @@ class Troubles:
         self._open: dict[str, _Trouble] = {}
 
     def met(self, name: str, why: str) -> None:
-        """Goes on since it was met first, for whatever reason."""
+        """Record that a problem occurred. If its reason has changed, it keeps its start time."""
         before = self._open.get(name)
         if before is None or before.why != why:
             since_ms = self._now_ms() if before is None else before.since_ms
@@ -32,10 +33,10 @@ class Troubles:
         self._open.pop(name, None)
 
     def sentences(self) -> list[str]:
-        """Why each goes on."""
+        """Return the reason for each ongoing problem."""
         return [trouble.why for trouble in self._open.values()]
 
     def longest_s(self) -> float:
-        """How long the oldest one has lasted, 0 if there is none."""
+        """Return how long the oldest problem has lasted, or 0 if there is none."""
         oldest = min((one.since_ms for one in self._open.values()), default=None)
         return 0.0 if oldest is None else max(0, self._now_ms() - oldest) / 1000

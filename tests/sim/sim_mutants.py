@@ -98,7 +98,7 @@ def ignore_lost_answers(patch: pytest.MonkeyPatch) -> None:
     async def find_out(self: Dispatcher, shares: list[Any]) -> None:
         return
 
-    patch.setattr(Dispatcher, "_find_out", find_out)
+    patch.setattr(Dispatcher, "_resolve_unknown", find_out)
 
 
 def promise_the_same_credit_twice(patch: pytest.MonkeyPatch) -> None:

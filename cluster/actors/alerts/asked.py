@@ -1,4 +1,4 @@
-"""What people are sent of a question: the text, what they should know, and a link to answer by."""
+"""Builds the notification for a durable function's question: its text, note and answer link."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from cluster.actors.alerts.messages import iso
 from cluster.actors.payloads.data_keys import DataKeys
 from cluster.machine.durable.questions import Question
 
-EVENT = "question"  # of the jobs that bring it to a channel
+EVENT = "question"  # The `event` in the payload of a question's notification job.
 
 
 class AskedMessage(NamedTuple):
-    """As `Message`, of which senders ask the same. Opening the link changes nothing: programs that
-    look at mails do so, too."""
+    """The notification for a question, with the same interface as `Message`. Opening the link
+    changes nothing, because mail scanners open links too."""
 
     id: str
     question: str
@@ -25,7 +25,7 @@ class AskedMessage(NamedTuple):
 
     @property
     def at_ms(self) -> int:
-        return 0  # now
+        return 0  # The sender uses the current time.
 
     @property
     def title(self) -> str:
@@ -53,7 +53,8 @@ class AskedMessage(NamedTuple):
 
 
 def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) -> AskedMessage:
-    """Raises KeyMissing where the texts are encrypted with a key that this node lacks."""
+    """Build the notification for a question. Raises KeyMissing if the question is encrypted with a
+    key that this node lacks."""
     text, note, secret = row.text, row.note, row.secret
     if data_keys.is_on:
         text, note, secret = map(data_keys.opened_text, (text, note, secret))

@@ -1,7 +1,7 @@
-"""Has people told of questions, and reminded until somebody has answered. A leader duty.
+"""A leader duty that notifies people of open questions, and reminds them until somebody answers.
 
-That they are told is booked in the entry that creates the message, so whoever leads next does not
-tell them again. While nobody is to be told of anything this costs nothing.
+The log entry that creates a notification job also records the notification, so the next leader does
+not repeat it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cluster.machine.queues import MESSAGES
 from cluster.raft_state import RaftState
 
 LOOK_S = 1.0
-AT_ONCE = 500  # the others a look later
+AT_ONCE = 500  # Questions per check. The rest wait for the next check.
 
 
 class QuestionTeller(Actor):
@@ -36,29 +36,29 @@ class QuestionTeller(Actor):
         self._clock = clock
 
     async def on_start(self) -> None:
-        self._rest()
+        self._schedule_check()
 
-    def _rest(self) -> None:
+    def _schedule_check(self) -> None:
         self._call_in(LOOK_S, self.tell, "look")
 
     async def receive(self, message: Any) -> None:
         try:
-            await self._tell_due()
+            await self._notify_due()
         except (NotLeader, OutcomeUnknown, Overloaded):
-            pass  # the next look sees what became of it
+            pass  # The next check finds out whether the proposal was committed.
         finally:
-            self._rest()
+            self._schedule_check()
 
-    async def _tell_due(self) -> None:
+    async def _notify_due(self) -> None:
         table = questions(self._raft.state)
         now_ms = max(self._clock.now_ms(), self._raft.state.now_ms)
         due = islice(table.to_tell.irange(maximum=(now_ms + 1,)), AT_ONCE)
-        if told := [self._told(table.open[question_id], now_ms) for _, question_id in due]:
+        if told := [self._command_for(table.open[question_id], now_ms) for _, question_id in due]:
             await self._proposer.propose_all(told)
 
-    def _told(self, row: Question, now_ms: int) -> TellQuestion:
-        """Nobody reads two at a time: while one waits to be sent, or all are held, there is no
-        other."""
+    def _command_for(self, row: Question, now_ms: int) -> TellQuestion:
+        """Build the command for a question that is due. It creates no notification if the previous
+        one is still unsent, or if it would be a reminder while notifications are paused."""
         tables = self._raft.state.tables
         next_ms = now_ms + row.remind_ms if row.remind_ms else 0
         if row.due_ms and next_ms >= row.due_ms:

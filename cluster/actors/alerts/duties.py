@@ -1,4 +1,4 @@
-"""What a node does for alerts: it counts, and its leader watches and tells."""
+"""Builds the actors that evaluate alerts and send notifications."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def alert_duties(
     polls: PollingWorkers,
     ready: ReadyQueues,
 ) -> list[Actor]:
-    """Of the leader."""
+    """Return the leader's alert actors, and start counting job outcomes on this node."""
     ended = Outcomes(lambda: raft.state)
     raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
     sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)

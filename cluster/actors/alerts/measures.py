@@ -1,4 +1,4 @@
-"""Measures what alerts watch, on the leader: from the replicated state and what nodes count."""
+"""Measures the values that alerts watch, from the replicated state and the leader's counters."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcomes import Outcomes
 
-QUEUE, NOTIFY = MESSAGES  # whose jobs tell people; see `notifier`
-RATED_MIN = 10  # jobs, below which a part of them says nothing
+QUEUE, NOTIFY = MESSAGES  # The queue and task of notification jobs. See `notifier`.
+RATED_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
 NOTE_PART, NOTE_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
 WHY_CHARACTERS_MAX = 300
-TELL_MS = 30_000  # in which all that tell try again
+TELL_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
 class Measures:
-    """Of one moment: what several alerts need is looked up once. `before_ms`: the moment before."""
+    """The measurements for one round of alert evaluation. Values that several alerts need are
+    computed once. `before_ms` is the time of the previous round."""
 
     def __init__(
         self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, before_ms: int
@@ -41,7 +42,7 @@ class Measures:
         self.led_since_ms = -TELL_MS
 
     def names(self, alert: Alert) -> list[str]:
-        """All that an alert on each of them could be about."""
+        """Return the names of all subjects that a wildcard alert could match."""
         if alert.scope == "schedule":
             return list(self._state.tables.schedules)
         if alert.scope == "checkin":
@@ -52,16 +53,16 @@ class Measures:
 
     @cached_property
     def _queues(self) -> dict[str, QueueRow]:
-        """Without that of messages, or each would call for another."""
+        """All queues except the notification queue, whose jobs would trigger further alerts."""
         return {name: row for name, row in self._state.tables.queues.items() if name != QUEUE}
 
     def read(self, alert: Alert, subject: str) -> Reading | None:
-        """None: nobody can tell."""
+        """Measure the alert's value for one subject. Return None if the value is unknown."""
         reading: Reading | None = getattr(self, f"_{alert.watch}")(alert, subject)
         return reading
 
     def succeeded_ms(self, alert: Alert) -> int:
-        """When the last success was of which is known here; 0: of none."""
+        """Return the time of the last success that this node knows of, or 0."""
         if alert.scope != "schedule":
             return self._ended.find((alert.scope, alert.subject)).succeeded_ms
         row = self._state.tables.schedules.get(alert.subject)
@@ -74,7 +75,8 @@ class Measures:
         record = self._ended.find((alert.scope, subject))
         if not (record.row or record.succeeded_ms):
             return None
-        # Where many jobs end, a success may have come since; what has to last counts only now.
+        # On a busy queue, a success may already have ended the failure streak. So use the longest
+        # streak since the last round, unless the alert requires the condition to last.
         row = record.row if alert.for_ms else record.longest_row(self._before_ms)
         if not row:
             return Reading(0, "the last job succeeded")
@@ -83,10 +85,10 @@ class Measures:
     def _failed_runs(self, schedule_id: str) -> Reading | None:
         row = self._state.tables.schedules.get(schedule_id)
         if row is None:
-            return Reading(0, "there is no such schedule any more")
+            return Reading(0, "the schedule no longer exists")
         if row.recent is None:
             return None
-        failed: list[int] = []  # the last one first
+        failed: list[int] = []  # newest first
         for job_id, how, _, _ in reversed(list(outcomes(row))):
             if how == lifecycle.COMPLETED:
                 break
@@ -98,7 +100,7 @@ class Measures:
         return Reading(len(failed), f"the last {runs} failed{self._why(failed[0])}")
 
     def _why(self, job_id: int) -> str:
-        """Nothing once somebody has replayed or forgotten it."""
+        """Describe a job's failure. The error is left out if the dead letter no longer exists."""
         letter = self._state.tables.dead.get(job_id)
         why = " ".join(letter.error_message.split()) if letter else ""
         return f": {why[:WHY_CHARACTERS_MAX]} (job {job_id})" if why else f" (job {job_id})"
@@ -119,8 +121,8 @@ class Measures:
 
     @cached_property
     def due_ms(self) -> dict[str, int]:
-        """When the oldest job of each queue was due. Whoever has thousands of them sets it, made in
-        a thread."""
+        """The due time of each queue's oldest ready job. This is slow with thousands of queues, so
+        a caller may compute it in a thread and assign it."""
         return self._ready.oldest()()
 
     def _oldest(self, alert: Alert, subject: str) -> Reading:
@@ -146,14 +148,15 @@ class Measures:
 
     @cached_property
     def _own_slots(self) -> int:
-        """Of who tells people, and is there for moments only."""
+        """The slots of the leader's temporary notification worker."""
         if not self._state.tables.workers.force.takers("", NOTIFY):
             return 0
         rows = self._state.tables.workers.values()
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
 
     def _undos(self, alert: Alert, subject: str) -> Reading:
-        """Until somebody retries the dead letter, or forgets it."""
+        """Count the workflows with a failed undo whose dead letter was not yet retried or
+        deleted."""
         tables = self._state.tables
         flows = map(tables.workflows.by_id.__getitem__, tables.workflows.half_undone)
         rows = [
@@ -162,36 +165,42 @@ class Measures:
             if any(i in tables.dead for step in flow.steps for i in (step.undo_id, *step.undo_bad))
         ]
         if not rows:
-            return Reading(0, "all that failed is undone")
+            return Reading(0, "all failed workflows have been undone")
         last, count = rows[-1], len(rows)
         text = "1 workflow is" if count == 1 else f"{count} workflows are"
-        return Reading(count, f"{text} not wholly undone, the last one is {last.id} ({last.name})")
+        return Reading(
+            count, f"{text} not completely undone; the latest is {last.id} ({last.name})"
+        )
 
     def _checkins(self, alert: Alert, subject: str) -> Reading | None:
-        """Of one, whether something is wrong; of all, with how many."""
+        """Measure whether one check-in is unhealthy or, without a subject, how many are."""
         table = checkins(self._state)
         if subject:
             row = table.find(subject)
             if row is None:
-                return Reading(0, "there is no such check-in any more")
+                return Reading(0, "the check-in no longer exists")
             is_wrong = row.condition(self._now_ms) in WRONG
-            return None if self._may_tell(row) else Reading(is_wrong, told_of(row, self._now_ms))
-        if any(map(self._may_tell, table.rows())):
+            return (
+                None if self._may_retry_soon(row) else Reading(is_wrong, told_of(row, self._now_ms))
+            )
+        if any(map(self._may_retry_soon, table.rows())):
             return None
         wrong = [row.name for row in table.rows() if row.condition(self._now_ms) in WRONG]
         text = "1 check-in is" if len(wrong) == 1 else f"{len(wrong)} check-ins are"
         names = f": {', '.join(wrong[:NAMED_MAX])}" if wrong else ""
         return Reading(len(wrong), f"{text} late, failed or running for too long{names}")
 
-    def _may_tell(self, row: Checkin) -> bool:
-        """Whether it may have tried in vain while nobody led, and tries again in a moment."""
+    def _may_retry_soon(self, row: Checkin) -> bool:
+        """Return whether the check-in may be late only because there was no leader. In that case
+        its client will retry shortly."""
         if self._now_ms >= self.led_since_ms + TELL_MS or row.due_ms >= self.led_since_ms:
             return False
         return row.condition(self._now_ms) in ("late", "overrunning")
 
     def _silence(self, alert: Alert, subject: str) -> Reading:
         last_ms = self.succeeded_ms(alert)
-        if last_ms < alert.succeeded_ms:  # from before this process: it may have been a bit later
+        # The replicated time is coarse, so the success may have been slightly later.
+        if last_ms < alert.succeeded_ms:
             last_ms = alert.succeeded_ms + note_step_ms(alert)
         last_ms = last_ms or alert.changed_ms
         seconds = max(self._now_ms - last_ms, 0) / 1000
@@ -199,19 +208,17 @@ class Measures:
 
 
 def note_step_ms(alert: Alert) -> int:
-    """How far the replicated state may be behind with the last success."""
+    """Return how far the replicated time of the last success may lag behind the real one."""
     return max(round(alert.limit * 1000 * NOTE_PART), NOTE_MIN_MS)
 
 
 def told_of(row: Checkin, now_ms: int) -> str:
-    """How it is, in a sentence."""
+    """Describe the condition of a check-in in one sentence."""
     condition = row.condition(now_ms)
     if condition == "overrunning":
         return f"it has run for {span((now_ms - row.began_ms) / 1000)} and has not ended"
     if condition == "late" and row.began_ms:
-        return (
-            f"it began {span((now_ms - row.began_ms) / 1000)} ago, and nobody has told of its end"
-        )
+        return f"it began {span((now_ms - row.began_ms) / 1000)} ago and has not reported its end"
     if condition == "late":
         last = f"last heard of {span((now_ms - row.heard_ms) / 1000)} ago"
         expected = span((now_ms - row.due_ms) / 1000)
@@ -220,7 +227,7 @@ def told_of(row: Checkin, now_ms: int) -> str:
         if MARK.decode() in row.message:  # An incident is stored unencrypted.
             return f"{RUN_FAILED}; `quorate checkins show` has its message"
         return f"{RUN_FAILED}: {row.message}" if row.message else RUN_FAILED
-    return "it is heard of in time"
+    return "it checks in on time"
 
 
 def _jobs(count: int) -> str:
@@ -228,7 +235,7 @@ def _jobs(count: int) -> str:
 
 
 def span(seconds: float) -> str:
-    """Two figures of it, for people."""
+    """Format a duration for people, rounded to one unit."""
     for unit, name in UNITS:
         if seconds >= 2 * unit:
             return f"{seconds / unit:.0f} {name}"

@@ -1,4 +1,4 @@
-"""What each kind of channel is sent. Users' text stays text in all of them."""
+"""Formats notifications for each kind of channel. Text from users is never treated as markup."""
 
 from __future__ import annotations
 
@@ -27,22 +27,23 @@ _encode = msgspec.json.encode
 
 
 class Message(NamedTuple):
-    """`id` is the same however often it is sent, so that a receiver can drop repetitions."""
+    """A notification about an incident. Retries keep the same `id`, so a receiver can drop
+    duplicates."""
 
     id: str
     event: str  # firing, reminder, over or test
     alert: Alert
     incident: Incident
-    cluster: str  # where it comes from: an address of the leader
+    cluster: str  # The base URL of the dashboard or the leader.
 
     @property
     def key(self) -> str:
-        """Of the incident, for those who hear of several clusters."""
+        """The incident's deduplication key, which is unique across clusters."""
         return f"quorate-{self.incident.key or self.incident.id}"
 
     @property
     def at_ms(self) -> int:
-        """When that happened which it tells; 0: now."""
+        """The time of the reported event, or 0 for the current time."""
         incident = self.incident
         times = {
             "firing": incident.fired_ms,
@@ -53,12 +54,12 @@ class Message(NamedTuple):
 
     @property
     def subject(self) -> str:
-        """Of what it tells, for people; empty for the whole cluster."""
+        """The affected subject, such as "queue mail". Empty for the whole cluster."""
         return f"{self.alert.scope} {self.incident.subject}".strip()
 
     @property
     def page(self) -> str:
-        """Of the dashboard, where one sees more; empty while no address is known."""
+        """The URL of the dashboard page with the details. Empty if no address is known."""
         if not self.cluster:
             return ""
         if self.alert.scope == "schedule":
@@ -72,12 +73,12 @@ class Message(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """What a webhook calls it."""
+        """The `type` field of the webhook body."""
         return f"alert.{self.event}"
 
     @property
     def data(self) -> dict[str, Any]:
-        """For programs."""
+        """The `data` field of the webhook body."""
         alert, incident = self.alert, self.incident
         return {
             "alert": alert.name,
@@ -95,7 +96,7 @@ class Message(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Several lines."""
+        """The message body for people, in several lines."""
         lines = [self.title]
         if self.alert.note:
             lines.append(self.alert.note)
@@ -104,7 +105,7 @@ class Message(NamedTuple):
 
 
 class Told(Protocol):
-    """What channels can be sent. Only `Message` goes to those that page people."""
+    """A notification that can be sent to a channel. PagerDuty channels take only `Message`."""
 
     @property
     def id(self) -> str: ...
@@ -131,7 +132,7 @@ def iso(epoch_ms: int) -> str:
 
 
 def request_of(channel: Channel, message: Told, now_ms: int) -> Request:
-    """For channels that are reached by HTTP."""
+    """Build the HTTP request for a Slack, PagerDuty or webhook channel."""
     if channel.kind == "slack":
         url, data = _slack(channel, message)
     elif channel.kind == "pagerduty" and isinstance(message, Message):
@@ -142,7 +143,7 @@ def request_of(channel: Channel, message: Told, now_ms: int) -> Request:
 
 
 def _webhook(channel: Channel, message: Told, now_ms: int) -> Request:
-    """As standardwebhooks.com has it, whose libraries check the signature."""
+    """Build a signed request in the format of standardwebhooks.com."""
     body = _encode(
         {"type": message.kind, "timestamp": iso(message.at_ms or now_ms), "data": message.data}
     )
@@ -161,8 +162,8 @@ def _webhook(channel: Channel, message: Told, now_ms: int) -> Request:
 
 
 def library_key(secret: str) -> bytes:
-    """The bytes that a secret stands for to the libraries of Standard Webhooks: base64, perhaps
-    without its end, and perhaps behind `whsec_`. Empty for what most of them refuse."""
+    """Decode a secret as Standard Webhooks libraries do: base64 with optional padding and an
+    optional `whsec_` prefix. Return empty bytes for a secret that most libraries reject."""
     text = secret.removeprefix(SECRET_PREFIX)
     try:
         return base64.b64decode(text + "==") if BASE64.fullmatch(text) else b""
@@ -171,14 +172,16 @@ def library_key(secret: str) -> bytes:
 
 
 def _keys_of(secret: str) -> list[bytes]:
-    """Another one for receivers that were written when the text itself was the key."""
+    """Return the signing keys. The secret's raw text may be a second key, for receivers that were
+    written for earlier releases."""
     library = library_key(secret)
     is_whole = secret.startswith(SECRET_PREFIX) and len(secret.removeprefix(SECRET_PREFIX)) % 4 == 0
     return [key for key in (library, b"" if library and is_whole else secret.encode()) if key]
 
 
 def _slack(channel: Channel, message: Told) -> tuple[str, Any]:
-    """Mattermost, Rocket.Chat and Discord (with /slack behind the address) read the same."""
+    """Build a Slack message. Mattermost, Rocket.Chat and Discord (with /slack appended to the URL)
+    accept the same format."""
     text = message.text
     for sign, written in (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;")):
         text = text.replace(sign, written)

@@ -1,9 +1,9 @@
-"""Delivers messages of alerts. They are ordinary jobs with a worker inside of the leader: whoever
-watches the workers cannot rely on one of them.
+"""Delivers notifications. They are ordinary jobs, run by a worker inside the leader, because an
+alert about missing workers cannot depend on those workers.
 
-It is registered while there is something to deliver. A leader that takes over sends again what was
-under way, with the same id. Whether a channel works is noted with each message, so that people see
-it before they need it.
+The internal worker is registered only while there is something to deliver. A new leader resends the
+messages that were in flight, with the same ids. Each delivery records whether the channel works, so
+that people notice a broken channel early.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from quorate.wire.frames.from_node import Assignment
 SLOTS = 100
 WAIT_S = 2.0
 HELD_S = 10.0
-FULL_MS = 30_000  # until what did not fit into a lane comes again
+FULL_MS = 30_000  # The delay for a message that did not fit into its channel's lane.
 ERROR_CHARACTERS_MAX = 500
 WORKER = WorkerSpec("notifications", SLOTS, (QUEUE,), (NOTIFY,), protocol="poll")
 
@@ -55,8 +55,9 @@ class _Payload(msgspec.Struct):
     question: int = 0
 
 
-class _Letter(NamedTuple):
-    """What a job has to deliver. `said` is its result where there is nothing to tell any more."""
+class _Delivery(NamedTuple):
+    """The message that a job must deliver. If `said` is set, the message is obsolete: nothing is
+    sent, and `said` becomes the job's result."""
 
     channel: Channel
     message: Told
@@ -75,7 +76,7 @@ class Notifier(Actor):
         sender: Sender,
         dashboard_url: str = "",
     ) -> None:
-        """`dashboard_url`: where links lead; "" stands for the leader."""
+        """`dashboard_url` is the base URL for links. If it is empty, links point to the leader."""
         super().__init__()
         self._raft = raft
         self._proposer = proposer
@@ -87,7 +88,7 @@ class Notifier(Actor):
 
     async def on_start(self) -> None:
         for worker_id, row in list(self._raft.state.tables.workers.items()):
-            if row.spec.tasks == WORKER.tasks:  # the last leader's
+            if row.spec.tasks == WORKER.tasks:  # Left over from the previous leader.
                 with suppress(NotLeader, OutcomeUnknown, Overloaded):
                     await self._registry.leave(worker_id)
         self.tell("look")
@@ -112,15 +113,15 @@ class Notifier(Actor):
             worker_id = await self._polls.register(WORKER)
             is_held = await self._deliver_all(worker_id)
             await self._registry.leave(worker_id)
-            if is_held:  # by a limit: who comes and goes all the time fills the log
+            if is_held:  # A limit blocks the jobs. Registering again at once would fill the log.
                 await asyncio.sleep(HELD_S)
                 self.tell("look")
         except (NotLeader, OutcomeUnknown, Overloaded, KeyError):
-            await asyncio.sleep(WAIT_S)  # this one is lost in a while, and its jobs are free
+            await asyncio.sleep(WAIT_S)  # The abandoned worker will time out, which frees its jobs.
             self.tell("look")
 
     async def _deliver_all(self, worker_id: int) -> bool:
-        """Until there is nothing more; whether there was nothing from the beginning on."""
+        """Deliver messages until none is left. Return True if the worker received no job at all."""
 
         async def deliver(job: Assignment) -> NotSent | None:
             return await self._deliver(worker_id, job)
@@ -143,9 +144,9 @@ class Notifier(Actor):
         return is_held
 
     async def _deliver(self, worker_id: int, job: Assignment) -> NotSent | None:
-        """Sends it and books what became of it; returns why it was not taken."""
+        """Send one message and record the outcome. Return the error if it was not delivered."""
         try:
-            letter = self._letter(job)
+            letter = self._build_delivery(job)
             said = letter.said or await self._send(job, letter)
         except NotSent as error:
             log.warning("an alert was not delivered (job %d): %s", job.job_id, error)
@@ -158,7 +159,7 @@ class Notifier(Actor):
         await self._registry.complete(worker_id, [job.job_id], [job.attempt], [output], None)
         return None
 
-    async def _send(self, job: Assignment, letter: _Letter) -> str:
+    async def _send(self, job: Assignment, letter: _Delivery) -> str:
         try:
             said = await self._sender.send(letter.channel, letter.message, _taken(job))
         except NotSent as error:
@@ -175,56 +176,65 @@ class Notifier(Actor):
     def _page(self) -> str:
         return self._dashboard_url or self._raft.leader_http or ""
 
-    def _question(self, job: Assignment) -> _Letter:
-        """The same of what a function asks."""
+    def _question(self, job: Assignment) -> _Delivery:
+        """Build the message for a job that announces a durable function's question."""
         row = questions(self._raft.state).find(_payload(job).question)
         if row is None or row.message != job.job_id:
-            raise NotSent("no question knows of this message", True)
+            raise NotSent("this notification does not belong to any question", True)
         channel = self._raft.state.tables.channels.find(row.to)
         if channel is None or channel.kind == "pagerduty":
-            raise NotSent(f"there is no channel {row.to!r} by which people can answer", True)
+            raise NotSent(
+                f"the channel {row.to!r} does not exist or cannot be used for questions", True
+            )
         try:
-            told = message_of(row, job.job_id, self._page, self._proposer.sealer.data_keys)
+            notification = message_of(row, job.job_id, self._page, self._proposer.sealer.data_keys)
         except KeyMissing as error:
             raise NotSent(str(error)) from None
-        return _Letter(channel, told, "it was over before it could be told" if row.end else "")
+        return _Delivery(
+            channel, notification, "it was over before it could be told" if row.end else ""
+        )
 
     def _tenant_of(self, channel: Channel) -> str:
-        """What names of its tenant begin with, who does not know it; "" if it is of none."""
+        """Return the name prefix of the channel's tenant, or "" if it has no tenant. Messages omit
+        the prefix, because tenants never see it."""
         tenant, dot, _ = channel.name.partition(".")
         keys = self._raft.state.tables.keys.rows() if dot else ()
         return f"{tenant}." if any(key.tenant == tenant for key in keys) else ""
 
-    def _letter(self, job: Assignment) -> _Letter:
-        """The incident tells, and not the payload, which others may have written."""
+    def _build_delivery(self, job: Assignment) -> _Delivery:
+        """Build a job's message from its incident. The text in the payload is not trusted, because
+        anybody may submit a job to this queue."""
         tables = self._raft.state.tables
         if _payload(job).event == EVENT:
             return self._question(job)
         incident = next((row for row in tables.incidents.rows() if job.job_id in row.job_ids), None)
         if incident is None:
-            raise NotSent("no alert knows of this message", True)
+            raise NotSent("this notification does not belong to any alert", True)
         payload = _payload(job)
         channel = tables.channels.by_name.get(payload.channel)
         if channel is None:
-            raise NotSent(f"there is no channel {payload.channel!r} any more", True)
+            raise NotSent(f"the channel {payload.channel!r} no longer exists", True)
         alert = tables.alerts.by_name.get(incident.alert) or Alert(incident.alert, "", 0)
         prefix = self._tenant_of(channel)
         scope = told_scope(alert.scope)
         alert = replace(alert, name=alert.name.removeprefix(prefix), scope=scope)
-        told = Message(
+        notification = Message(
             f"msg_{incident.key}_{job.job_id}" if incident.key else f"msg_{job.job_id}",
             payload.event,
             alert,
             replace(incident, subject=incident.subject.removeprefix(prefix)),
             self._page,
         )
-        # Whoever heard of it after its end would wait for an end that has come already.
+        # Skip the message if the incident is over, or the receiver would wait for a resolution that
+        # was already sent.
         is_late = bool(incident.over_ms) and payload.event != "over"
-        return _Letter(channel, told, "it was over before it could be told" if is_late else "")
+        return _Delivery(
+            channel, notification, "it was over before it could be told" if is_late else ""
+        )
 
 
 def _taken(job: Assignment) -> list[str]:
-    """The receivers of a mail who have it from earlier attempts."""
+    """Return the recipients who already received the email in earlier attempts."""
     if not job.checkpoint:
         return []
     try:
@@ -238,7 +248,7 @@ def delivery_note(channel: Channel, error: str) -> NoteDelivery:
 
 
 def _payload(job: Assignment) -> _Payload:
-    """One without a channel for what is no message."""
+    """Decode a job's payload. An invalid payload gives an empty channel name."""
     try:
         return msgspec.json.decode(job.payload, type=_Payload)
     except msgspec.MsgspecError:
@@ -246,7 +256,7 @@ def _payload(job: Assignment) -> _Payload:
 
 
 def _failure(job: Assignment, error: NotSent | None) -> AttemptError:
-    """None: there was no room for it."""
+    """Build the failure report for a job. `error` is None if the channel's lane was full."""
     if error is None:
         return AttemptError(
             job.job_id, job.attempt, "not_sent", "its channel is busy", True, None, FULL_MS, True

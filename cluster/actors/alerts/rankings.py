@@ -1,4 +1,5 @@
-"""Which of ten thousand queues have reached a limit: measured once, for a thousand alerts."""
+"""Finds the subjects that have reached the threshold of a wildcard alert. Each subject is measured
+once, however many alerts watch it."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from cluster.machine.alerts.table import Alert
 
 
 class Ranking:
-    """What was measured of each subject; of which nothing was, that is left out."""
+    """The measured value of each subject, sorted by value. Subjects without a value are omitted."""
 
     def __init__(self, values: dict[str, float]) -> None:
         self._values = values
@@ -21,7 +22,7 @@ class Ranking:
         self._ranked = sorted((-value, name) for name, value in values.items())
 
     def reached(self, limit: float, beginning: str) -> Iterator[str]:
-        """Those whose names begin like this."""
+        """Yield the names that start with `beginning` and whose value has reached `limit`."""
         if not beginning:
             highest = takewhile(lambda each: -each[0] >= limit, self._ranked)
             return (name for _, name in highest)
@@ -31,7 +32,7 @@ class Ranking:
 
 
 class Rankings:
-    """Of one look."""
+    """Caches the rankings for one round of alert evaluation."""
 
     def __init__(self, measures: Measures, slices: Slices) -> None:
         self._measures = measures
@@ -39,9 +40,10 @@ class Rankings:
         self._known: dict[tuple[str, str, int, bool], Ranking] = {}
 
     async def reached(self, alert: Alert) -> Iterator[str]:
-        """The subjects of an alert that is about each of many."""
-        like = (alert.watch, alert.scope, alert.window_ms, alert.for_ms > 0)  # which read the same
-        ranking = self._known.get(like)
+        """Return the subjects that have reached the threshold of a wildcard alert."""
+        # Alerts with the same key share a ranking.
+        cache_key = (alert.watch, alert.scope, alert.window_ms, alert.for_ms > 0)
+        ranking = self._known.get(cache_key)
         if ranking is None:
             values = {}
             for name in self._measures.names(alert):
@@ -49,5 +51,5 @@ class Rankings:
                 if reading is not None and reading.value > 0:
                     values[name] = reading.value
                 await self._slices.step()
-            ranking = self._known[like] = Ranking(values)
+            ranking = self._known[cache_key] = Ranking(values)
         return ranking.reached(alert.limit, alert.subject.removesuffix(EACH))

@@ -1,4 +1,4 @@
-"""What alerts can watch, and what becomes of an incident: pure decisions."""
+"""Defines what alerts can watch and when an incident changes its state. All functions are pure."""
 
 from __future__ import annotations
 
@@ -13,21 +13,25 @@ SCOPES = ("queue", "task", "schedule", "checkin")
 
 
 def told_scope(scope: str) -> str:
-    """As people say it: those who hear of a tenant's task hear of no others."""
+    """Return the scope's name for messages. A tenant's task is shown as plain "task"."""
     return "task" if scope == TENANT_TASK else scope
 
 
 class Watch(NamedTuple):
-    """One thing that can be watched. `least` and `most`: which limits make sense. `floor`: it fires
-    below the limit and not from it on. `window_ms`: over which time it is counted, 0: over none."""
+    """A metric that alerts can watch.
+
+    `least` and `most` bound the valid thresholds. If `floor` is set, the alert fires below the
+    threshold instead of at or above it. `window_ms` is the default measuring window, or 0 for
+    none.
+    """
 
     scopes: tuple[str, ...]
     least: float
     most: float = 1e15
     floor: bool = False
     window_ms: int = 0
-    each: bool = True  # whether `*` is a subject
-    whole: bool = True  # whether no subject is: the whole cluster
+    each: bool = True  # Whether the subject may be the wildcard `*`.
+    whole: bool = True  # Whether the subject may be omitted, to watch the whole cluster.
 
 
 WATCHES: dict[str, Watch] = {
@@ -48,14 +52,15 @@ WATCHES: dict[str, Watch] = {
 
 
 class Reading(NamedTuple):
-    """What was measured, and a sentence that says so."""
+    """A measured value and a sentence that describes it."""
 
     value: float
     text: str
 
 
 def is_about(alert: Alert, subject: str) -> bool:
-    """`red.*` is about each whose name begins like this."""
+    """Return whether the alert covers the subject. `red.*` covers all names that start with
+    `red.`."""
     if is_for_each(alert.subject):
         return subject.startswith(alert.subject.removesuffix(EACH))
     return alert.subject == subject
@@ -74,7 +79,8 @@ def is_reached(alert: Alert, reading: Reading) -> bool:
 def next_move(
     alert: Alert, incident: Incident | None, *, reached: bool, calm_ms: int, now_ms: int
 ) -> Move | None:
-    """`calm_ms`: for how long the limit has not been reached. None: all stays as it is."""
+    """Return the incident's next transition, or None if nothing changes. `calm_ms` is how long the
+    threshold has not been reached."""
     if not reached:
         if incident is None:
             return None

@@ -1,4 +1,4 @@
-"""Sends a message to a channel, once: what there is to know of addresses, secrets and answers."""
+"""Makes one attempt to send a notification: fills in secrets, sends it and checks the response."""
 
 from __future__ import annotations
 
@@ -23,17 +23,20 @@ from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.secret_addresses import MailAddress, filled, filled_url
 
 SECONDS = 20.0
-MAIL_SECONDS = 900.0  # of a server that takes long for each answer, but says something
+MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.
 ANSWER_BYTES_MAX = 2_000
-GONE = 410  # "do not ask again". All else somebody may mend: a wrong key, an address that moved
-SECRET_CHARACTERS = 8  # less may be any word
-TOKEN_CHARACTERS = 16  # a part of an address that is so long may be a secret by itself
-WAIT_SECONDS_MAX = 300  # whatever a receiver asks for: alerts are urgent
+GONE = 410  # The only final HTTP error. Somebody may fix any other, such as a wrong key.
+SECRET_CHARACTERS = 8  # A shorter secret is not redacted, because it could be an ordinary word.
+TOKEN_CHARACTERS = 16  # A URL segment of this length is treated as a secret.
+WAIT_SECONDS_MAX = 300  # Caps the receiver's Retry-After, because alerts are urgent.
 
 
 class NotSent(Exception):
-    """`is_final`: another try would end like this one. `taken`: receivers that have it all the
-    same. `after_s`: when another try is of use, if that was said."""
+    """A notification was not delivered.
+
+    `is_final` means that a retry would fail too. `taken` lists the recipients who did receive it.
+    `after_s` is the retry delay that the receiver asked for, if any.
+    """
 
     def __init__(
         self,
@@ -71,20 +74,23 @@ class Sender:
         await self._outgoing.close()
 
     async def test(self, channel: Channel, told: Message) -> str:
-        """The same for a message that is a test and has no end of its own."""
-        said = await self.send(channel, told)
+        """Send a test message. On PagerDuty, also resolve the incident that the test opens."""
+        response_text = await self.send(channel, told)
         if channel.kind == "pagerduty":
             try:
                 await self.send(channel, told._replace(event="over"))
             except NotSent as error:
-                return f"{said}; resolve the test there, as its end was not taken: {error}"
+                return (
+                    f"{response_text}; resolve the test incident in PagerDuty yourself, because "
+                    f"resolving it failed: {error}"
+                )
         secret = filled(self._decrypted(channel).secret, self._secret)
         is_read = channel.kind != "webhook" or not secret or library_key(secret)
-        return said if is_read else f"{said}; but {UNREADABLE}"
+        return response_text if is_read else f"{response_text}; but {UNREADABLE}"
 
     async def send(self, channel: Channel, told: Told, taken: Sequence[str] = ()) -> str:
-        """What was answered, in a few words. `taken`: receivers that have it already. Raises
-        NotSent, which repeats no secret."""
+        """Send a message and return a short description of the response. `taken` lists recipients
+        to skip. Raises NotSent, whose text contains no secrets."""
         channel = self._decrypted(channel)
         if channel.kind == "email":
             return await self._mail(channel, told, taken)
@@ -102,8 +108,10 @@ class Sender:
             raise NotSent(f"there was no answer: {error}") from None
         if 200 <= answer.status < 300:
             return f"it was answered {answer.status}"
-        said = " ".join(_without_secrets(full, answer.body.decode(errors="replace")).split())
-        text = f"it was answered {answer.status}: {said:.300}".rstrip(": ")
+        response_text = " ".join(
+            _without_secrets(full, answer.body.decode(errors="replace")).split()
+        )
+        text = f"it was answered {answer.status}: {response_text:.300}".rstrip(": ")
         after_s = retry_after_seconds(answer.headers.get("Retry-After"))
         if after_s is not None:
             after_s = min(after_s, WAIT_SECONDS_MAX)
@@ -124,7 +132,7 @@ class Sender:
         except MailNotSent as error:
             raise NotSent(str(error), error.is_final, taken=delivery.taken) from None
         except TimeoutError:
-            text = f"the mail server was not ready after {self._mail_seconds:.0f} s"
+            text = f"the mail server did not finish within {self._mail_seconds:.0f} s"
             raise NotSent(text, taken=delivery.taken) from None
         finally:
             delivery.give_up()
@@ -139,7 +147,7 @@ class Sender:
     def _secret(self, name: str) -> str:
         row = self._raft.state.tables[Secrets].find(name)
         if row is None:
-            raise NotSent(f"there is no secret {name!r}: `quorate secrets set`")
+            raise NotSent(f"there is no secret {name!r}: create it with `quorate secrets set`")
         try:
             return self._encryption.open(row.box, f"secret {name}").decode()
         except CannotEncrypt as error:
@@ -147,18 +155,18 @@ class Sender:
 
 
 def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:
-    """Raises KeyMissing."""
+    """Return the channel with its fields decrypted. Raises KeyMissing."""
     return opened_row(data_keys, channel, data_keys.owner_of(channel.name))
 
 
-def _without_secrets(channel: Channel, said: str) -> str:
-    """Many servers repeat in an error what they were asked, and the address may be all that one
-    needs to write there."""
+def _without_secrets(channel: Channel, response_text: str) -> str:
+    """Redact the channel's URL and secret from a response. Many servers echo the request in their
+    errors, and the URL alone may be enough to post to the channel."""
     at = urlsplit(channel.url)
     place = f"{at.path}?{at.query}"
     tokens = (each for each in re.split("[/?&=]", place) if len(each) >= TOKEN_CHARACTERS)
     for secret in (place, at.path, at.query, channel.secret, *tokens):
         if len(secret) >= SECRET_CHARACTERS:
             for form in {secret, unquote(secret), html.escape(secret)}:
-                said = said.replace(form, HIDDEN)
-    return said
+                response_text = response_text.replace(form, HIDDEN)
+    return response_text

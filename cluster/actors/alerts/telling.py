@@ -1,5 +1,8 @@
-"""Who is told of what becomes of incidents: one message for many that turn at a time, and an end
-for everybody who has heard of a beginning."""
+"""Builds the commands for incident transitions, and decides which channels are notified.
+
+Many incidents that change together share one message. Every channel that was notified of an
+incident is also notified of its resolution.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,21 @@ MESSAGE = JobSpec(
     PRIORITY_MIN,  # the most urgent one
     max_retries=20,
     retry=RetrySpec("exponential", 1_000, 3_600_000),
-    timeout_ms=14_400_000,  # of several that wait for a slow mail server; who sends has limits, too
+    # Includes the wait behind a slow mail server. The sender has its own timeouts.
+    timeout_ms=14_400_000,
 )
-PAGING: tuple[str, ...] = ("pagerduty",)  # kinds of channels
+PAGING: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
 KINDS = ("webhook", "slack", "email", *PAGING)
-TOLD_MAX = 100  # channels of one incident
-EACH_MAX, NAMED_MAX = 5, 20  # messages at a time of one alert; others that one of them names
+TOLD_MAX = 100  # Channels per incident.
+# Above EACH_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX subjects.
+EACH_MAX, NAMED_MAX = 5, 20
 TEXT_CHARACTERS_MAX = 2_000
 
 _encode = msgspec.json.encode
 
 
 class Turn(NamedTuple):
-    """What becomes of an incident."""
+    """A planned transition of one incident."""
 
     subject: str
     incident: Incident | None
@@ -43,16 +48,19 @@ class Turn(NamedTuple):
 
 
 def moves(state: State, alert: Alert, turns: Sequence[Turn]) -> list[MoveIncident]:
-    """Of incidents that turn the same way. Of many at a time one message speaks for all."""
-    told, key = _heard(state, turns), ""
+    """Build the commands for incidents that make the same transition. If there are many, one
+    summary message covers them all."""
+    told, key = _to_announce(state, turns), ""
     kinds = {turn.subject: KINDS for turn in told}
     texts = {turn.subject: f"{turn.text}{_with_others(state, turn)}" for turn in told}
     if len(told) > EACH_MAX:
         first, *others = told
         names = ", ".join(turn.subject for turn in others[:NAMED_MAX])
         more = ", ..." if len(others) > NAMED_MAX else ""
-        texts[first.subject] = f"{first.text}; so it is with {len(others)} others: {names}{more}"
-        # What pages has to hear the end of each by its own name.
+        texts[first.subject] = (
+            f"{first.text}; the same applies to {len(others)} others: {names}{more}"
+        )
+        # A paging service needs a separate resolution for each incident key.
         kinds = {turn.subject: PAGING for turn in others} if first.to == "over" else {}
         kinds[first.subject] = KINDS
         key = new_key()
@@ -66,11 +74,13 @@ def moves(state: State, alert: Alert, turns: Sequence[Turn]) -> list[MoveInciden
 
 
 def ends(state: State, alert: Alert) -> list[MoveIncident]:
-    """For an alert that is about to be deleted: people need not hear of it, but what pages them
-    until it is told to stop does."""
+    """Resolve the incidents of an alert that is being deleted. Only paging channels are notified,
+    because they keep paging until the incident is resolved."""
     rows = [row for row in state.tables.incidents.rows() if row.alert == alert.name]
     turns = [Turn(row.subject, row, "over", "the alert was deleted") for row in rows]
-    told = _heard(state, [turn for turn in turns if turn.incident and not turn.incident.over_ms])
+    told = _to_announce(
+        state, [turn for turn in turns if turn.incident and not turn.incident.over_ms]
+    )
     return [_move(state, alert, turn, PAGING, "") for turn in told]
 
 
@@ -78,10 +88,13 @@ def new_key() -> str:
     return secrets.token_hex(8)
 
 
-def _heard(state: State, turns: Sequence[Turn]) -> list[Turn]:
-    """Those that people are told: nobody hears that something goes on, or is over, who has not
-    heard of it. Those whose beginning was told in one message have one name; of them one speaks
-    again, and only the last one of its end."""
+def _to_announce(state: State, turns: Sequence[Turn]) -> list[Turn]:
+    """Return the transitions that cause a notification.
+
+    A reminder or resolution is sent only if the incident itself was announced. Incidents that were
+    announced in one message share a key. They get one reminder, and one resolution when the last of
+    them ends.
+    """
     by_name: dict[str, Turn] = {}
     for turn in turns:
         row = turn.incident
@@ -99,12 +112,13 @@ def _heard(state: State, turns: Sequence[Turn]) -> list[Turn]:
 
 
 def _with_others(state: State, turn: Turn) -> str:
-    """What an end says that is one of several: they began in one message."""
+    """Return the suffix for the resolution of an incident that was announced together with
+    others."""
     row = turn.incident
     if turn.to != "over" or row is None or not row.key:
         return ""
     others = sum(each.key == row.key for each in state.tables.incidents.rows()) - 1
-    return f"; so it is with the {others} others that were told with it" if others else ""
+    return f"; the same applies to the {others} others that were reported with it" if others else ""
 
 
 def _name(row: Incident) -> str:
@@ -112,11 +126,12 @@ def _name(row: Incident) -> str:
 
 
 def _move(state: State, alert: Alert, turn: Turn, kinds: Container[str], key: str) -> MoveIncident:
-    """With the jobs that tell of it to channels of these kinds."""
+    """Build the command for one transition, with notification jobs for channels of these
+    `kinds`."""
     messages, incident = None, turn.incident
     told = alert.notify if incident is None else (*incident.told, *alert.notify)
     told = tuple(dict.fromkeys(told))[:TOLD_MAX]
-    # Who heard that it began hears that it is over, also when the alert tells others by now.
+    # Send the resolution to every channel that got the alert, even if the alert no longer lists it.
     known = state.tables.channels.by_name
     names = told if turn.to == "over" else alert.notify
     names = tuple(name for name in names if name in known and known[name].kind in kinds)

@@ -1,5 +1,4 @@
-"""Check-ins that could not tell, as the cluster was down: the leader says when they are expected
-next."""
+"""Sets a new due time for check-ins that could not report because the cluster was down."""
 
 from __future__ import annotations
 
@@ -15,14 +14,15 @@ AT_ONCE = 500
 
 
 async def expect_unheard(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
-    """Raises as `propose`; what is left is done the next time."""
+    """Propose the next due time of each such check-in. Raises the same errors as
+    `Proposer.propose`, and the next call handles the remaining check-ins."""
     state, slices = raft.state, Slices(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unheard = [row for row in checkins(state).rows() if row.unheard]
     for start in range(0, len(unheard), AT_ONCE):
-        told = []
+        commands = []
         for row in unheard[start : start + AT_ONCE]:
             due_ms = expected_ms(row.plan, row.name, now_ms, days)
-            told.append(HearCheckin(row.name, "unheard", due_ms))
+            commands.append(HearCheckin(row.name, "unheard", due_ms))
             await slices.step()
-        await proposer.propose_all(told)
+        await proposer.propose_all(commands)

@@ -1,7 +1,7 @@
-"""Looks whether any alert has reached its limit, and has people told. A leader duty.
+"""A leader duty that evaluates all alerts periodically and opens or resolves incidents.
 
-What becomes of an incident is one log entry, with the jobs that tell of it: whoever leads next sees
-what was told. While there are no alerts this costs nothing.
+One log entry holds both an incident's transition and its notification jobs, so the next leader
+knows what has been sent.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from cluster.projections.outcomes import Outcomes
 from cluster.raft_state import RaftState
 
 LOOK_S = 5.0
-OVERLAP_MS = 1_000  # an entry is applied a moment after the time that it carries
-REST, REST_S_MAX = 50, 60.0  # times what a look took: thousands of schedules take a while
+OVERLAP_MS = 1_000  # An entry is applied slightly later than its timestamp.
+REST, REST_S_MAX = 50, 60.0  # Pause for REST times the CPU time of a round, up to REST_S_MAX.
 
-OF_TENANT_MAX = 100  # open incidents
-# How many there may be for an alert about each of many to begin another: others need places, too.
+OF_TENANT_MAX = 100  # Open incidents per tenant.
+# With this many open incidents, a wildcard alert opens no more, to leave space for other alerts.
 FULL_FOR_ALL, FULL_FOR_TENANT = 500, 800
 
 
@@ -56,15 +56,15 @@ class AlertWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._ended = ended
-        self._calm: dict[int, int] = {}  # incident -> since when its limit is not reached
-        self._looked_ms = self._led_since_ms = 0
+        self._calm: dict[int, int] = {}  # By incident id, since when the threshold is not reached.
+        self._evaluated_ms = self._led_since_ms = 0
 
     async def on_start(self) -> None:
         self._calm.clear()
-        self._looked_ms = self._led_since_ms = self._now_ms()
-        self._rest(LOOK_S)
+        self._evaluated_ms = self._led_since_ms = self._now_ms()
+        self._schedule_check(LOOK_S)
 
-    def _rest(self, seconds: float) -> None:
+    def _schedule_check(self, seconds: float) -> None:
         self._call_in(seconds, self.tell, "look")
 
     async def receive(self, message: Any) -> None:
@@ -74,48 +74,48 @@ class AlertWatch(Actor):
             if len(self._raft.state.tables.alerts):
                 await self.look()
         except (NotLeader, OutcomeUnknown, Overloaded):
-            pass  # the next look sees what became of it
+            pass  # The next round finds out whether the proposal was committed.
         finally:
             took_s = time.thread_time() - start_s
-            self._rest(max(LOOK_S, min(REST * took_s, REST_S_MAX)))
+            self._schedule_check(max(LOOK_S, min(REST * took_s, REST_S_MAX)))
 
     async def look(self) -> None:
-        """Once at every alert."""
+        """Evaluate every alert once."""
         now_ms, slices = self._now_ms(), Slices(self._clock)
-        before_ms, self._looked_ms = self._looked_ms - OVERLAP_MS, now_ms
+        before_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
         measures = Measures(self._raft.state, self._ready, self._ended, now_ms, before_ms)
         measures.led_since_ms = self._led_since_ms
         rankings = Rankings(measures, slices)
-        # The subjects of incidents: their alert may have been about others then.
-        going_on: dict[str, dict[str, None]] = {}
+        # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
+        open_subjects: dict[str, dict[str, None]] = {}
         for name, subject in self._raft.state.tables.incidents.open:
-            going_on.setdefault(name, {})[subject] = None
+            open_subjects.setdefault(name, {})[subject] = None
         alerts = list(self._raft.state.tables.alerts.rows())
         if any(alert.watch == "oldest" for alert in alerts):
             measures.due_ms = await asyncio.to_thread(self._ready.oldest())
         for alert in alerts:
             await slices.step()
             if alert.watch not in WATCHES:
-                continue  # of a later release
+                continue  # A later release created this alert.
             if alert.watch == "silence":
                 await self._note_success(alert, measures.succeeded_ms(alert))
-            known = going_on.get(alert.name, {})
+            known = open_subjects.get(alert.name, {})
             new = [alert.subject]
             if is_for_each(alert.subject):
                 reached = (name for name in await rankings.reached(alert) if name not in known)
                 new = [*islice(reached, self._room(alert))]
             turns = []
             for subject in dict.fromkeys((*new, *known)):
-                turns += self._judge(alert, subject, measures)
+                turns += self._evaluate(alert, subject, measures)
                 await slices.step()
-            # Nobody reads reminders of the time for which all messages were held.
+            # Create no reminders while notifications are paused, because they would pile up.
             is_held = any(self._raft.state.tables.controls.pauses(*MESSAGES))
             for to in ("pending", "firing", *(() if is_held else ("reminder",)), "over"):
                 await self._turn(alert, [turn for turn in turns if turn.to == to])
 
     def _room(self, alert: Alert) -> int:
-        """For new incidents of an alert that may have thousands, so that none of another alert or
-        tenant finds its place taken."""
+        """Return how many more incidents a wildcard alert may open without crowding out other
+        alerts or tenants."""
         state = self._raft.state
         table = state.tables.incidents.open
         guaranteed = 0
@@ -128,14 +128,14 @@ class AlertWatch(Actor):
         taken = sum(name.startswith(beginning) for name, _ in table)
         return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), guaranteed)
 
-    def _judge(self, alert: Alert, subject: str, measures: Measures) -> list[Turn]:
-        """What becomes of it now, if anything does."""
+    def _evaluate(self, alert: Alert, subject: str, measures: Measures) -> list[Turn]:
+        """Return the transition that is due for this subject, as a list of at most one."""
         incident = self._raft.state.tables.incidents.find(alert.name, subject)
         if not is_about(alert, subject):
             return [Turn(subject, incident, "over", "this is not watched any more")]
         reading = measures.read(alert, subject)
         if reading is None:
-            return []  # nobody knows, so nothing has changed
+            return []  # The value is unknown, so the incident keeps its state.
         reached, now_ms, calm_ms = is_reached(alert, reading), self._now_ms(), 0
         if incident is not None:
             if reached:

@@ -1,8 +1,8 @@
-"""Gives jobs with the same value of a key to the same worker, where their queue asks for it.
+"""Sticky routing: sends jobs with the same key value to the same worker, their *home*.
 
-The dispatcher has decided already which jobs start and how many each worker gets. Here they change
-places, so a slot is never left free for somebody who might come. Where more jobs wait than may
-start, those whose worker has room go ahead of those whose worker is full, for a while.
+The dispatcher has already decided how many jobs start. This module only rearranges them, so it
+never leaves a slot idle. If there is a backlog, jobs whose home has a free slot may overtake jobs
+whose home is full, for a limited time.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
-PATIENCE_MS = 5_000  # so long others go ahead of a job
-PASSED_KEPT_MS = 600_000  # some are cancelled, and never come again
-SEEN_PER_WORKER = 3  # waiting jobs that are looked at: then most workers find one of their own
+PATIENCE_MS = 5_000  # How long other jobs may overtake a job.
+PASSED_KEPT_MS = 600_000  # Overtaken jobs are forgotten after this time, as some get cancelled.
+SEEN_PER_WORKER = 3  # Waiting jobs examined per worker, so that most workers find their own.
 SEEN_MAX = 64
-SEEN_AT_ONCE = 16  # for most this is enough
+SEEN_AT_ONCE = 16  # The batch size for examining them. One batch is usually enough.
 
 LaneKey = tuple[str, str]
 Near = list[Session]
 
 
 def sticky_value(state: State, ready: ReadyQueues, queue: str, job_id: int) -> str | None:
-    """The value by which the job goes to the same worker as others; None: it may go to any."""
+    """Return the job's value for its queue's sticky key, or None if it has none."""
     row, name = state.tables.job_keys.jobs.get(job_id), ready.sticky.get(queue)
     subjects = [place.subject for place in row.places] if row is not None else []
     return next((subject.value for subject in subjects if subject.name == name), None)
@@ -41,14 +41,14 @@ class Affinity:
         self._ready = ready
         self._passed: dict[
             int, int
-        ] = {}  # since when others go ahead of a job, the first one first
+        ] = {}  # By job id, when the job was first overtaken. Oldest first.
 
     def forget(self) -> None:
-        """Nothing is under way."""
+        """Forget which jobs were overtaken."""
         self._passed.clear()
 
     def _near(self, lane: LaneKey, job_id: int) -> Near:
-        """Workers for the job, its home first; none if it may go to any."""
+        """Return the job's workers in order of preference, or an empty list if it has no home."""
         value = sticky_value(self._raft.state, self._ready, lane[0], job_id)
         if value is None:
             return []
@@ -57,7 +57,8 @@ class Affinity:
         return [sessions[worker_id] for worker_id in found]
 
     def at_home(self, shares: Sequence[Share]) -> list[Share]:
-        """As many jobs for the same slots, or for others that are free."""
+        """Rearrange the shares so that jobs go to their home workers. The job count stays the
+        same."""
         lanes: dict[LaneKey, list[tuple[Session, Job]]] = {}
         dealt: dict[Session, list[Job]] = {}
         for session, jobs in shares:
@@ -75,8 +76,8 @@ class Affinity:
     def _deal(
         self, lane: LaneKey, given: Sequence[tuple[Session, Job]]
     ) -> Iterator[tuple[Session, Job]]:
-        """Give these workers the jobs of the lane anew. All of them take such jobs, so every job
-        finds a slot."""
+        """Reassign one lane's jobs. All workers in `given` serve the lane, so every job finds a
+        slot."""
         slots = [session for session, _ in given]
         for session in slots:
             session.credit += 1
@@ -100,8 +101,8 @@ class Affinity:
     def _let_ahead(
         self, lane: LaneKey, away: list[tuple[Near, Job]]
     ) -> Iterator[tuple[Session, Job]]:
-        """Jobs that wait behind these and whose home has room, each in place of one that is taken
-        out of `away` and waits for its own."""
+        """Yield waiting jobs whose home has a free slot. Each replaces a job in `away`, which goes
+        back to the queue to wait for its own home."""
         now_ms, passed = self._raft.now_ms, self._passed
         while passed and now_ms - passed[first := next(iter(passed))] > PASSED_KEPT_MS:
             del passed[first]
@@ -115,7 +116,7 @@ class Affinity:
         ]
         back: list[Job] = []
         waiting: list[Job] = []
-        ahead_of = 0  # so many of those that go back
+        ahead_of = 0  # How many of the jobs in `back` were overtaken.
         for job in self._behind(lane, patient):
             near = self._near(lane, job.id) if patient else []
             if near and near[0].credit > 0 and job.kind.spec.priority == priority:
@@ -130,7 +131,8 @@ class Affinity:
         self._give_back([*reversed(waiting), *back])
 
     def _behind(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
-        """The next jobs, as long as somebody is `patient`."""
+        """Take further jobs from the lane while `patient` still lists jobs that can be
+        overtaken."""
         members, _ = self._registry.capacity.serving(*lane)
         left = min(SEEN_PER_WORKER * members, SEEN_MAX)
         while patient and left > 0:
@@ -138,7 +140,7 @@ class Affinity:
             left -= SEEN_AT_ONCE
 
     def _give_back(self, jobs: Iterable[Job]) -> None:
-        """Put these jobs back, the last one first, as each is put in front of what follows it."""
+        """Return jobs to the queue in reverse order, because each is put at the front."""
         ordered = [*jobs]
         self._ready.settle([job.id for job in ordered])
         self._ready.give_back(ordered[::-1])

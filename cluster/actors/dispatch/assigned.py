@@ -1,7 +1,7 @@
-"""Jobs that a worker was given by one commit, in the two forms in which sinks pass them on.
+"""Converts the jobs that one commit assigned to a worker into their wire format.
 
-Jobs of one kind differ in little but id and payload, so most of them fit into columns under one
-head; what has a deadline or too few of its kind is told row by row.
+Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a checkpoint or
+saved steps, and small groups, are sent as individual rows.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.checkpoints import Checkpoints
     from cluster.machine.tables import Job, Slice, SpecRow
 
-LIKE_MIN = 4  # fewer of a kind are not worth a head of their own
+LIKE_MIN = 4  # Smaller groups are not worth a header.
 
 
 class Assigned:
-    """Jobs that were assigned. Read them before another entry is applied: the rows are those of the
-    state."""
+    """Newly assigned jobs. They are live rows of the state, so read them before the next entry is
+    applied."""
 
     def __init__(
         self,
@@ -37,19 +37,19 @@ class Assigned:
         *,
         have_extras: bool = True,
     ) -> None:
-        """`data_keys`: if some payloads may be encrypted, which workers get as they were. Without
-        `have_extras` no job has any."""
+        """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
+        job has an `extra`."""
         self._jobs = jobs
-        self._functions = functions or None  # of nobody, mostly
+        self._functions = functions or None  # None if the table is empty, as it usually is.
         self._have_extras = have_extras
         self._data_keys = data_keys
-        self._checkpoints = checkpoints or None  # of nobody, mostly
+        self._checkpoints = checkpoints or None  # None if the table is empty, as it usually is.
 
     def rows(self) -> list[Assignment]:
         return [self._row(job) for job in self._jobs]
 
     def columns(self) -> tuple[list[Like], list[Assignment]]:
-        """Jobs of one kind in columns, and the rest."""
+        """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
         jobs: Sequence[Job] = self._jobs
         rest: list[Job] = []
         if len(jobs) < LIKE_MIN:
@@ -68,8 +68,7 @@ class Assigned:
         return columns, rows
 
     def _may_be_special(self) -> bool:
-        """Whether any of them can have more to tell: what other jobs have saved costs these a look
-        at all of them together, not at each."""
+        """Return whether any job may need its own row. This is one check for the whole batch."""
         if self._have_extras:
             return True
         saved: list[Mapping[int, object]] = []
@@ -104,7 +103,7 @@ class Assigned:
 
 
 class Together(Assigned):
-    """The same of jobs that are kept in slices: the columns are there."""
+    """Newly assigned jobs that the state stores as slices, which are already in columns."""
 
     def __init__(self, slices: Sequence[Slice]) -> None:
         super().__init__([])
@@ -124,7 +123,7 @@ class Together(Assigned):
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
-    """Jobs of kinds of which there are many, and the rest."""
+    """Return the large groups of jobs with the same spec, and the remaining jobs."""
     if len(jobs) >= LIKE_MIN and [job.kind for job in jobs].count(jobs[0].kind) == len(jobs):
         return [(jobs[0].kind, [*jobs])], []
     groups: dict[int, list[Job]] = {}
@@ -152,10 +151,10 @@ def _columns(kind: SpecRow, jobs: Sequence[Job]) -> Like:
     )
 
 
-def _together(alike: Sequence[Slice]) -> Like:
-    spec, job_ids, attempts = alike[0].like.kind.spec, list[int](), list[int]()
+def _together(same_spec: Sequence[Slice]) -> Like:
+    spec, job_ids, attempts = same_spec[0].like.kind.spec, list[int](), list[int]()
     payloads: list[bytes] = []
-    for some in alike:
+    for some in same_spec:
         job_ids += some.ids
         attempts += repeat(some.like.attempt, len(some.ids))
         payloads += some.payloads_of(some.ids)
@@ -165,8 +164,8 @@ def _together(alike: Sequence[Slice]) -> Like:
 
 
 def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
-    """What is left until the job's deadline bounds the attempt like its timeout, so that a worker
-    needs no wall clock."""
+    """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
+    so that the worker needs no wall clock."""
     spec, timeout_ms = job.kind.spec, job.kind.spec.timeout_ms
     deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
     if deadline_ms:

@@ -1,11 +1,11 @@
-"""Which workers can take jobs now, found without looking at those that cannot.
+"""An index of the workers that can take jobs now.
 
-Workers that offer the same queues and tasks form a pool: where there are a hundred thousand
-workers, there are few kinds of them. In a pool they stand by their credit, most of it first, and
-among equals whoever has waited longest. So nothing here costs more for workers that are busy, or
-for idle ones that have nothing to do with it, and where there are many kinds `many_pools` finds the
-right ones.
-Those that failed or lagged lately have pools of their own, which are served when others are full.
+Workers that offer the same queues and tasks form a pool. Even a very large cluster usually has few
+pools. A pool orders its workers by credit, highest first, and then by waiting time. So a lookup
+costs nothing for busy or unrelated workers. If there are many pools, `many_pools` indexes them.
+
+Workers that recently failed or lagged have separate pools (`is_last`), which get jobs only when the
+others are full.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ from quorate.wire.parsing.prices import PREEMPTIBLE
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-LANES_KNOWN_MAX = 10_000  # names of queues and tasks are the users'
+LANES_KNOWN_MAX = 10_000  # Bounds the cache, because users choose queue and task names.
 
 Offer = tuple[tuple[str, ...], tuple[str, ...], bool, bool]
 Kind = TypeVar("Kind", "Pool", Group)
 
 
 class Pool:
-    """Workers of one kind. `size` of them can take something; `members` also have no credit."""
+    """Workers that offer the same queues and tasks. `members` counts all of them, and `size` counts
+    those with credit."""
 
     def __init__(
         self,
@@ -53,12 +54,12 @@ class Pool:
         self.is_preemptible = is_preemptible
         self.members = 0
         self.size = 0
-        self.ring: Ring | None = None  # of all members, once somebody has asked whose home it is
-        # A plain dict passes by all that left its front before it finds the first entry.
+        self.ring: Ring | None = None  # The hash ring for sticky routing, built on first use.
+        # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._by_credit: dict[int, OrderedDict[Session, None]] = {}
         self._credits: list[int] = []  # a heap of the keys, negated
         self.names, self.any_queue = frozenset(tasks), "*" in queues
-        self.many: ManyPools | None = None  # it stands there, too, in these groups
+        self.many: ManyPools | None = None  # The index that lists this pool, in `groups`.
         self.groups: list[Group] = []
         self._served: LaneHeaps | None = None
         self._served_version = -1
@@ -83,13 +84,13 @@ class Pool:
                 self.many.filled(self)
 
     def join(self, more: int) -> None:
-        """A worker comes, or goes if that is -1."""
+        """Add `more`, which is 1 or -1, to the number of members."""
         self.members += more
         for group in self.groups:
             group.members += more
 
     def first(self) -> Session | None:
-        """The worker that can take most."""
+        """Return the worker with the most credit, or None if no worker has any."""
         while self._credits:
             credit = -self._credits[0]
             equals = self._by_credit[credit]
@@ -100,7 +101,7 @@ class Pool:
         return None
 
     def free(self) -> Iterator[Session]:
-        """All workers that can take something, the one that can take most first."""
+        """Yield the workers with credit, highest credit first."""
         for credit in sorted(self._by_credit, reverse=True):
             yield from self._by_credit[credit]
 
@@ -108,12 +109,12 @@ class Pool:
         return name in self.names and (self.any_queue or queue in self.queues)
 
     def served(self, ready: ReadyQueues) -> LaneHeaps:
-        """What waits for its workers."""
+        """Return the lanes that this pool's workers serve."""
         if self._served is None or self._served_version != ready.version:
             is_patient = self.is_preemptible and self.capacity.is_mixed
             patience_ms = self.capacity.patience_ms if is_patient else None
             if self.many is not None and not self.any_queue:
-                # For this round alone: if ten thousand were kept, each would be told of all news.
+                # Do not cache these, because every cached instance is notified of every change.
                 lanes = ready.with_jobs(self.queues, self.names)
                 return LaneHeaps(ready, lanes, patience_ms=patience_ms)
             self._served = ready.serve(self.queues, self.tasks, patience_ms)
@@ -121,26 +122,26 @@ class Pool:
         return self._served
 
     def serve_anew(self) -> None:
-        """Other workers have come, for which some jobs had better wait."""
+        """Discard the cached lanes, because the set of workers has changed how they are ordered."""
         self._served = None
 
 
 class Capacity:
-    """All pools of this leader. `state` tells which jobs begin after others."""
+    """All worker pools of this leader. `state` is used to find jobs that others depend on."""
 
     def __init__(self, state: Callable[[], State] | None = None) -> None:
         self._pools: dict[Offer, Pool] = {}
         self._serving: dict[tuple[str, str], list[Pool]] = {}
-        self.many: ManyPools | None = None  # all pools, once there are many
-        self._last = self._preemptible = 0  # pools
-        self.has_last = False  # whether some pools are served after others
+        self.many: ManyPools | None = None  # Created once there are many pools.
+        self._last = self._preemptible = 0  # Numbers of pools.
+        self.has_last = False  # Whether any pool is deprioritised.
         self.is_mixed = False  # whether some workers are preemptible and others are not
         self.stakes = Stakes(state)
-        # Who can take more, or others, since this was set to {}; None: nobody asks.
+        # Workers whose credit or offer has grown since this was set to {}. None disables tracking.
         self.news: dict[Session, None] | None = None
 
     def admit(self, session: Session, spec: WorkerSpec) -> None:
-        """From now on this worker can be given what `spec` offers."""
+        """Make the worker eligible for the queues and tasks in `spec`."""
         if self.news is not None:
             self.news[session] = None
         is_preemptible = spec.labels.get(PREEMPTIBLE) == "true"
@@ -148,7 +149,7 @@ class Capacity:
         pool = self._pools.get(offer)
         if pool is None:
             pool = self._pools[offer] = Pool(self, *offer)
-            self._see_pools(pool, 1)
+            self._on_pool_changed(pool, 1)
         if session.pool is pool:
             return
         pool.join(1)
@@ -158,7 +159,7 @@ class Capacity:
             pool.ring.add(session.worker_id)
 
     def dismiss(self, session: Session) -> None:
-        """From now on the worker is given nothing."""
+        """Remove the worker from its pool, so that it gets no jobs."""
         pool = session.pool
         if pool is None:
             return
@@ -169,10 +170,10 @@ class Capacity:
         offer = (pool.queues, pool.tasks, pool.is_last, pool.is_preemptible)
         if not pool.members and self._pools.get(offer) is pool:
             del self._pools[offer]
-            self._see_pools(pool, -1)
+            self._on_pool_changed(pool, -1)
 
-    def _see_pools(self, changed: Pool, more: int) -> None:
-        """This one has come or gone."""
+    def _on_pool_changed(self, changed: Pool, more: int) -> None:
+        """Update the indexes after a pool was added (`more` is 1) or removed (-1)."""
         self._serving.clear()
         if self.many is None and len(self._pools) > MANY:
             self.many = ManyPools(self._pools.values())
@@ -192,11 +193,12 @@ class Capacity:
         self.many, self._last, self._preemptible = None, 0, 0
 
     def pools(self, *, is_last: bool = False) -> Iterator[Pool]:
-        """Pools in which some worker can take something."""
+        """Yield the pools that have a worker with credit."""
         return (pool for pool in self._pools.values() if pool.size and pool.is_last is is_last)
 
     def serving(self, queue: str, name: str) -> tuple[int, int]:
-        """How many connected workers take such jobs, and how many of these have room now."""
+        """Return how many eligible workers serve this queue and task, and how many of them have
+        credit."""
         if self.many is not None:
             groups = self.many.serving((queue, name))
             return sum(group.members for group in groups), sum(group.free for group in groups)
@@ -204,12 +206,12 @@ class Capacity:
         return sum(pool.members for pool in pools), sum(pool.size for pool in pools)
 
     def free_for(self, queue: str, name: str) -> Iterator[Session]:
-        """Workers that could take such a job now."""
+        """Yield the workers with credit that serve this queue and task."""
         return (each for pool in self._pools_serving((queue, name)) for each in pool.free())
 
     def near(self, lane: tuple[str, str], value: str, sessions: Iterable[Session]) -> list[int]:
-        """Workers that take such jobs, free or not: those that jobs of this value belong to, the
-        nearest first. `sessions` are all there are."""
+        """Return the ids of the lane's workers that are nearest to `value` on the hash ring, busy
+        or not. `sessions` must hold all sessions."""
         found: list[tuple[int, int]] = []
         for pool in _first(self._pools_serving(lane)):
             if pool.ring is None:
@@ -221,7 +223,8 @@ class Capacity:
         return list(dict.fromkeys([worker_id for _, worker_id in sorted(found)]))
 
     def first_free(self, lane: tuple[str, str], *, is_preemptible: bool) -> Session | None:
-        """The worker of this kind with most room for such a job, if it has not failed lately."""
+        """Return the lane's preemptible or non-preemptible worker with the most credit.
+        Deprioritised workers are never returned."""
         some, _ = self._free_pools(lane, 1, is_preemptible)
         return _most_free(some)[0] if some and not some[0].is_last else None
 
@@ -234,7 +237,7 @@ class Capacity:
         return _most_free(free)[0] if able else None
 
     def patience_ms(self, lane: tuple[str, str], priority: float) -> int:
-        """For so long jobs of a lane let later ones go ahead at preemptible workers."""
+        """Return how long this lane's jobs let newer jobs overtake them on preemptible workers."""
         if all(pool.is_preemptible for pool in self._pools_serving(lane)):
             return 0
         return self.stakes.patience_ms(lane, priority)
@@ -243,8 +246,8 @@ class Capacity:
         self, queue: str, name: str, count: int, jobs_max: int, takers_max: int,
         prefers_preemptible: bool | None = None,
     ) -> list[Taker]:  # fmt: skip
-        """Workers that would be given `count` such jobs now if nothing else waited. Nothing is
-        taken from their credit."""
+        """Choose workers for `count` new jobs of this queue and task. Their credit is not
+        changed."""
         lane = queue, name
         if prefers_preemptible is None:
             return self._takers(lane, count, jobs_max, takers_max)
@@ -258,8 +261,8 @@ class Capacity:
     def _free_pools(
         self, lane: tuple[str, str], wanted: int, is_preemptible: bool | None = None
     ) -> tuple[list[Pool], int]:
-        """Those in which so many workers that have most room for such jobs are first, and how many
-        have any room. Pools that are served last only if there are no others."""
+        """Return pools that include the lane's `wanted` workers with the most credit, and the
+        number of workers with credit. Deprioritised pools count only if there are no others."""
         if self.many is not None:
             groups = [group for group in self.many.serving(lane) if group.free]
             if self.has_last:
@@ -288,7 +291,7 @@ class Capacity:
                 takers.append(Taker(session, taken))
                 count -= taken
                 able -= 1
-                if count:  # each takes once
+                if count:  # Take it out of the pool, so that it is chosen only once.
                     session.enter(None)
                     left.append((session, pool))
         finally:
@@ -297,7 +300,7 @@ class Capacity:
         return takers
 
     def free_among(self, lane: AnyLane, *, is_last: bool) -> int:
-        """How many workers of such pools can take a job of this lane now."""
+        """Count the lane's workers with credit, in either the normal or the deprioritised pools."""
         if self.many is not None:
             groups = self.many.serving(lane.key)
             return sum([group.free for group in groups if group.is_last is is_last])
@@ -319,26 +322,27 @@ class Capacity:
 
 
 class Taker(NamedTuple):
-    """A worker that shall get so many of the jobs that are about to be created."""
+    """A worker and the number of jobs that it will get."""
 
     session: Session
     share: int
 
 
 class Share(NamedTuple):
-    """Jobs that were taken out of the ready queues for a worker, out of its credit."""
+    """Jobs that were taken from the ready queues for a worker, and deducted from its credit."""
 
     session: Session
     jobs: Sequence[Job]
 
 
 def _first(pools: list[Kind]) -> list[Kind]:
-    """The pools, or groups of them, without those that are served last, if there are others."""
+    """Filter out deprioritised pools or groups, unless there are no others."""
     return [pool for pool in pools if not pool.is_last] or pools
 
 
 def _most_free(pools: list[Pool]) -> tuple[Session, Pool]:
-    """Some worker of these pools can take something."""
+    """Return the worker with the most credit, and its pool. At least one worker must have
+    credit."""
     best: tuple[Session, Pool] | None = None
     for pool in pools:
         first = pool.first()

@@ -1,4 +1,4 @@
-"""What workers are sent of that which was assigned to them, and what is taken back instead."""
+"""Sends committed assignments to workers, and releases those that cannot be sent."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
-KEY_WAIT_MS = 10_000  # until jobs are looked at again whose payloads cannot be read
-RETRY_S = 0.01  # after a refusal: soon, but not at once, so that a lasting one does not spin
+KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
+RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loop.
 RUNNING = lifecycle.RUNNING
 
 
 class Delivery:
-    """`spawn` sees to what follows in tasks, `look_again` to credit that was not used."""
+    """Delivers assigned jobs. `spawn` runs follow-up work in a task, and `look_again` wakes the
+    dispatcher when credit was not used."""
 
     def __init__(
         self,
@@ -44,10 +45,12 @@ class Delivery:
         self.total = 0  # jobs that were sent
 
     def deliver(self, session: Session, jobs: Sequence[Job], reserved: int) -> None:
-        """Send what was assigned and still is: a job may have been cancelled in the same entry.
+        """Send the jobs that are still assigned to this worker, and refund the unused part of
+        `reserved`.
 
-        What never reaches the worker is released, also what shall stop before it began; what is
-        left of the `reserved` credit is given back."""
+        A job may have been cancelled since. Jobs that cannot be sent, or were already asked to
+        stop, are released.
+        """
         if isinstance(jobs, Taken) and self.pass_on(session, jobs.runs, reserved):
             return
         held = self._held(session, rows_of(jobs, self._raft.state))
@@ -66,7 +69,7 @@ class Delivery:
         if not held:
             return
         if session.sink is None or self._registry.sessions.get(session.worker_id) is not session:
-            # The worker reconnected (or went) between the two.
+            # The worker reconnected or left between the proposal and the commit.
             self._spawn(self._hand_back(session.worker_id, held))
             return
         self.total += len(held)
@@ -75,8 +78,8 @@ class Delivery:
         session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
 
     def pass_on(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
-        """The same for jobs that began together, where nobody needs the row of any. False: somebody
-        may."""
+        """The fast path of `deliver`: send jobs that are stored as slices without creating rows.
+        Return False, and send nothing, if the fast path does not apply."""
         jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
         found = jobs.apart.together(runs, session.worker_id)
         is_here = self._registry.sessions.get(session.worker_id) is session
@@ -91,17 +94,17 @@ class Delivery:
     def _readable(
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]
     ) -> Sequence[Job]:
-        """The jobs whose payloads this node can decrypt. The others wait until it has the key of
-        their tenant, or another node leads."""
+        """Return the jobs whose payloads this node can decrypt. The others are postponed until the
+        leader has their tenant's key."""
         closed = [job for job in jobs if data_keys.lacks(job.kind.spec.queue)]
         if closed:
-            self._spawn(self._put_off(session.worker_id, closed))
+            self._spawn(self._postpone(session.worker_id, closed))
         return [job for job in jobs if job not in closed] if closed else jobs
 
     def _held(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
-        """The jobs among these that run at this worker."""
+        """Return those of the jobs that the state shows as running on this worker."""
         table, worker_id = self._raft.state.tables.jobs, session.worker_id
-        if len(jobs) > 1 and table.all_run_at(worker_id, jobs):  # as mostly
+        if len(jobs) > 1 and table.all_run_at(worker_id, jobs):  # The common case.
             return jobs
         return [
             job
@@ -110,15 +113,15 @@ class Delivery:
         ]
 
     def _changed(self, session: Session, jobs: Sequence[Job]) -> list[Job]:
-        """Those that were changed after they were taken, and assigned all the same as it took so
-        long: another worker may be the right one now. Also those that were cancelled since."""
+        """Return assigned jobs that were cancelled or edited after the dispatcher took them. An
+        edited job may now need a different worker."""
         state, worker_id = self._raft.state, session.worker_id
         row = state.tables.jobs.row
         rows = [row(job.id) for job in rows_of(jobs, state) if job.state == lifecycle.SKIPPED]
         now = [now for now in rows if now and now.state == RUNNING and now.worker_id == worker_id]
         return now + cancelled_since(state, ids_of(jobs))
 
-    async def _put_off(self, worker_id: int, jobs: Sequence[Job]) -> None:
+    async def _postpone(self, worker_id: int, jobs: Sequence[Job]) -> None:
         errors = [
             AttemptError(
                 job.id, job.attempt, "", AWAITS_KEY, retry_after_ms=KEY_WAIT_MS, postpones=True
@@ -132,7 +135,8 @@ class Delivery:
             await asyncio.sleep(RETRY_S)
 
     async def _hand_back(self, worker_id: int, jobs: Sequence[Job]) -> None:
-        """Insists while this node leads; under the next leader the worker's registration tells."""
+        """Release jobs, and retry while this node leads. After a failover, the worker's
+        registration releases them."""
         while jobs and self._raft.is_leader:
             try:
                 await self._registry.release(

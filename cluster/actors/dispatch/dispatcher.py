@@ -1,7 +1,7 @@
-"""Pairs ready jobs with free capacity: workers grant credits, nobody polls.
+"""A leader duty that pairs ready jobs with workers that have credit.
 
-A leader duty. Takes jobs out of the ready queues, proposes the assignment, and pushes the jobs to
-the worker when the commit returns. What could not be assigned goes back to its place.
+It takes jobs from the ready queues, proposes the assignment, and pushes the jobs to the worker
+after the commit. Jobs that could not be assigned return to their old position.
 """
 
 from __future__ import annotations
@@ -38,17 +38,19 @@ from cluster.raft_state import RaftState
 LEVEL = COMMAND_LEVELS[AssignMany]
 RUNNING = lifecycle.RUNNING
 ASSIGN_JOBS_MAX = 1_000
-ASSIGN_LOCKED_MAX = 250  # while any job needs a lock: then each takes ten times as long
-SHARES_MAX = 500  # assignments that are made in one go; others run before the next
-TAKEN_AT_ONCE = 2_000  # the same for jobs
-ASSIGNING_MAX = 4_000  # in flight; the log takes no more at a time, and what waits keeps its order
-ASSIGNING_JOBS_MAX = 10_000  # in all of these: their answers may come together
-GIVEN_AT_ONCE = 1_000  # jobs that are sent to workers before others run
-LOOK_AGAIN_MS = 1_000  # whether those that an overload holds back may start
+# Applies while any job needs a lock, which makes assigning ten times slower.
+ASSIGN_LOCKED_MAX = 250
+SHARES_MAX = 500  # Workers served before yielding to the event loop.
+TAKEN_AT_ONCE = 2_000  # Jobs taken before yielding to the event loop.
+ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queues, in order.
+ASSIGNING_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
+GIVEN_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
+LOOK_AGAIN_MS = 1_000  # How often to check again while an overload holds jobs back.
 
 
 class Dispatcher(Actor):
-    """One round per wake-up; a burst of wake-ups shares one round."""
+    """The actor that assigns jobs. Each wake-up runs one round, and a burst of wake-ups shares a
+    round."""
 
     name = "dispatcher"
 
@@ -65,13 +67,13 @@ class Dispatcher(Actor):
         self._placement = Placement(raft, registry, ready)
         self._affinity = Affinity(raft, registry, ready)
         self._quarantine = Quarantine(raft, registry, ready, self._placement)
-        self._opening: asyncio.TimerHandle | None = None  # when a rate lets the next job start
-        self._lost_track = False  # jobs were taken and nobody knows whether they were assigned
-        self._in_flight = 0  # assignments without an answer, and what follows
+        self._opening: asyncio.TimerHandle | None = None  # The next timed wake-up.
+        self._lost_track = False  # Set when it is unknown whether taken jobs were assigned.
+        self._in_flight = 0  # Unanswered assignments and follow-up tasks.
         self._jobs_in_flight = 0
-        self._answers: deque[tuple[list[Share], Result]] = deque()  # that are still to be seen to
+        self._answers: deque[tuple[list[Share], Result]] = deque()  # Results not yet processed.
         self._tasks: set[asyncio.Task[None]] = set()
-        self._held_back = False  # so many assignments were in flight that a round ended early
+        self._held_back = False  # A round ended early because too many assignments were in flight.
         self.delivery = Delivery(raft, proposer, registry, self._spawn, self._wake_later)
         raft.on_effects(
             self._on_effects, "jobs_ready", "workers_changed", "controls_changed",
@@ -82,12 +84,12 @@ class Dispatcher(Actor):
 
     @property
     def assigned_total(self) -> int:
-        """Jobs that workers were sent."""
+        """The number of jobs that were sent to workers."""
         return self.delivery.total
 
     @property
     def is_settled(self) -> bool:
-        """Whether no round is due: then no worker with credit finds anything to take."""
+        """Whether no round is pending, which means that no worker with credit has a job to take."""
         return self._active and not self._mailbox
 
     @property
@@ -118,12 +120,12 @@ class Dispatcher(Actor):
 
     @property
     def _is_short(self) -> bool:
-        """Whether somebody waits for the end of others."""
+        """Whether any job is waiting for a running job to end."""
         return self._room.is_short or self._placement.is_short or self._quarantine.is_trying
 
     @property
     def aside(self) -> frozenset[int]:
-        """As `Quarantine`."""
+        """The ids of ready jobs that wait in quarantine instead of in a queue."""
         return self._quarantine.aside
 
     async def on_start(self) -> None:
@@ -157,7 +159,7 @@ class Dispatcher(Actor):
                 self._wake_at(min(moments))
             elif self._opening is not None:
                 self._wake_at(0)
-        except Exception:  # the supervisor tells of it, and starts this duty anew
+        except Exception:  # The supervisor logs the error and restarts this actor.
             self._lost_track = True
             raise
 
@@ -172,7 +174,8 @@ class Dispatcher(Actor):
     # -- choosing --------------------------------------------------------------------------------
 
     async def _round(self) -> None:
-        """Pass after pass until no worker can take anything more: nobody wakes us for the rest."""
+        """Repeat passes until no worker can take another job, because no wake-up comes for
+        leftovers."""
         before = self._jobs_in_flight
         taken_max = TAKEN_AT_ONCE if self._ready.room is None else LIMITED_AT_ONCE
         jobs_max = ASSIGN_LOCKED_MAX if self._raft.state.tables.turns.by_job else ASSIGN_JOBS_MAX
@@ -186,10 +189,11 @@ class Dispatcher(Actor):
                 return
             shares = alone + self._quarantine.sift(found)
             if not shares and not is_behind:
-                continue  # suspects wait for their turn, and others come after them
+                # Only quarantined jobs were found. The next pass takes the jobs behind them.
+                continue
             bundles = _bundles(shares, jobs_max if self._raft.feature_level >= LEVEL else 0)
             if not all(list(map(self._assign, bundles))):
-                return  # it is tried again soon
+                return  # A retry is already scheduled.
             is_long = is_behind or len(shares) >= SHARES_MAX or self._quarantine.is_behind
             if is_long or self._jobs_in_flight - before >= taken_max:
                 await asyncio.sleep(0)
@@ -200,9 +204,9 @@ class Dispatcher(Actor):
         task = asyncio.create_task(work)
         self._tasks.add(task)
         self._in_flight += 1
-        task.add_done_callback(self._seen_to)
+        task.add_done_callback(self._on_task_done)
 
-    def _seen_to(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         self._assigned(1)
 
@@ -220,19 +224,20 @@ class Dispatcher(Actor):
     # -- assigning -------------------------------------------------------------------------------
 
     def _assign(self, shares: list[Share]) -> bool:
-        """False when it could not even be proposed."""
-        giving = _Giving(self, shares)
+        """Propose the assignments. Return False if the proposer rejected them at once."""
+        callback = _AssignmentCallback(self, shares)
         self._in_flight += len(shares)
         self._jobs_in_flight += _jobs_in(shares)
         try:
-            self._proposer.propose_together([(_command(shares), giving)])
+            self._proposer.propose_together([(_command(shares), callback)])
         except (NotLeader, Overloaded) as error:
             self.missed(shares, error)
             return False
         return True
 
     def given(self, shares: list[Share], result: Result) -> None:
-        """The answer to an assignment. With many jobs on their way others run in between."""
+        """Handle an assignment's result. With many jobs in flight, spread the work over several
+        turns of the event loop."""
         if self._jobs_in_flight <= GIVEN_AT_ONCE and not self._answers:
             self._give(shares, result)
             return
@@ -262,10 +267,10 @@ class Dispatcher(Actor):
         self._assigned(len(shares), _jobs_in(shares))
 
     def missed(self, shares: list[Share], error: Exception) -> None:
-        """There is no answer. Refused does not mean deposed: a leader that has too much to do says
-        so, too."""
+        """Handle an assignment that failed. This node may still be the leader, for example if it is
+        only overloaded."""
         if isinstance(error, OutcomeUnknown):
-            self._spawn(self._find_out(shares))
+            self._spawn(self._resolve_unknown(shares))
         else:
             self._settle(shares)
             self._take_back(shares)
@@ -286,15 +291,17 @@ class Dispatcher(Actor):
         self._wake_later()
 
     def _take_back_left_over(self, shares: list[Share], refused: set[int]) -> None:
-        """Those of a worker that takes none wait again; their credit is seen to as all is
-        that was not used."""
+        """Return refused jobs to their queues. `Delivery.deliver` refunds their credit."""
         for _, jobs in reversed(shares):
             some = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
             self._ready.give_back([*filter(self._is_live, some)])
 
-    async def _find_out(self, shares: list[Share]) -> None:
-        """The answer got lost. While this node leads, whatever commits later tells what became of
-        it; after that only the state can tell, and the next start of this duty reads it anew."""
+    async def _resolve_unknown(self, shares: list[Share]) -> None:
+        """Resolve an assignment with an unknown outcome.
+
+        While this node leads, any later commit makes the outcome visible in the state. Otherwise
+        the next start of this actor rebuilds the queues from the state.
+        """
         self._lost_track = True
         if await self.settled(shares[0].session):
             self._settle(shares)
@@ -304,8 +311,8 @@ class Dispatcher(Actor):
                 self.delivery.deliver(session, jobs, len(jobs))
 
     async def settled(self, session: Session) -> bool:
-        """True once something committed that was proposed after all that got lost; False when this
-        leadership ended before."""
+        """Commit an empty command as a barrier, so that all earlier proposals are decided. Return
+        False if this leadership ended first."""
         epoch = self._raft.epoch
         while self._raft.is_leader and self._raft.epoch == epoch:
             try:
@@ -316,13 +323,12 @@ class Dispatcher(Actor):
         return False
 
     def _is_live(self, job: Job) -> bool:
-        """A row lives through one attempt, so identity says that it is still the same one."""
+        """Return whether the job's row is still current. Each attempt has its own row object."""
         return self._raft.state.tables.jobs.get(job.id) is job
 
 
-class _Giving:
-    """Waits for the answer to one command: a task and a future for each would cost more than the
-    assignment."""
+class _AssignmentCallback:
+    """The callback for one assignment command. It is cheaper than a task and a future."""
 
     __slots__ = ("_dispatcher", "_shares")
 
@@ -338,7 +344,7 @@ class _Giving:
 
 
 def _bundles(shares: list[Share], jobs_max: int) -> Iterator[list[Share]]:
-    """Those that go in one command: several if they have no more than `jobs_max` jobs."""
+    """Group shares into commands of up to `jobs_max` jobs. A larger share gets its own command."""
     bundle: list[Share] = []
     count = 0
     for share in shares:
@@ -367,7 +373,8 @@ def _command(shares: list[Share]) -> Command:
 
 
 def _any_ready(entries: Iterable[Job | Block]) -> bool:
-    """Not when the entry that brought them assigned them, too."""
+    """Return whether any job is still ready. The entry that created it may also have assigned
+    it."""
     return any(
         entry.state == lifecycle.READY if isinstance(entry, Job) else entry.live > 0
         for entry in entries

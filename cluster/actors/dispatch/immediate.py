@@ -1,8 +1,8 @@
-"""The short way from submission to start: new jobs are assigned by the entry that creates them.
+"""The fast path of dispatch: assigns new jobs in the log entry that creates them.
 
-Assigning them later costs a second commit, which is most of the time that a job waits at a cluster
-with free workers. Who gets them is what the next round of the dispatcher would decide; where that
-is not plain, or jobs wait already, it is left to the dispatcher.
+A later assignment costs a second commit, which is most of a job's latency when workers are free.
+This module chooses the workers that the dispatcher's next round would choose. If that choice is not
+simple, or other jobs are waiting, it leaves the jobs to the dispatcher.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from cluster.raft_state import RaftState
 
 LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
 SHARED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
-TAKERS_MAX = 64  # of one submission; of a batch for more workers the dispatcher deals the rest
+TAKERS_MAX = 64  # Workers per submission. The dispatcher assigns any remaining jobs.
 
 
 class ImmediateDispatch:
@@ -50,13 +50,12 @@ class ImmediateDispatch:
         self._ready = ready
         self._dispatcher = dispatcher
         self._asking: set[asyncio.Task[None]] = set()
-        self.under_way = 0  # jobs that start like this, which no limit counts yet
+        self.under_way = 0  # Jobs with an assignment in flight, which limits do not count yet.
         registry.completions.next_parts = self.next_parts
 
     def parts(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """Commands that assign the jobs of these groups, each with the caller that waits for it.
-        They have to stand right behind the submission in the entry. The credit of the workers is
-        taken."""
+        """Return commands, with callbacks, that assign the jobs of these groups, and deduct the
+        workers' credit. The commands must directly follow the submission in the entry."""
         parts: list[Part] = []
         if not self._dispatcher.is_settled or self._raft.feature_level < LEVEL:
             return parts
@@ -64,13 +63,14 @@ class ImmediateDispatch:
             takers = self._takers(group)
             given = sum(taker.share for taker in takers)
             if isinstance(group, MixedGroup) and given < len(group.payloads):
-                break  # the dispatcher begins with the most urgent
+                break  # Leave it to the dispatcher, which starts with the most urgent jobs.
             for taker in takers:
                 taker.session.credit -= taker.share
                 command = AssignNew(taker.session.worker_id, taker.share)
-                parts.append((command, _Taking(self, *taker)))
+                parts.append((command, _AssignmentCallback(self, *taker)))
             if given < len(group.payloads) or group.unique_keys is not None:
-                break  # the next assignment would begin with what is left of this group
+                # A further assignment would take this group's leftovers instead of the next group.
+                break
             if len(parts) >= TAKERS_MAX:
                 break
         return parts
@@ -96,41 +96,42 @@ class ImmediateDispatch:
         for session, positions in chosen.items():
             own = len(groups) + len(parts)
             command = AssignSubmitted(session.worker_id, [own - each for each in positions])
-            parts.append((command, _Taking(self, session, len(positions))))
+            parts.append((command, _AssignmentCallback(self, session, len(positions))))
         return parts
 
     def parts_of_calls(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """As `parts`, for jobs that functions call: these stand between other things that are said
-        of functions."""
+        """Like `parts`, for the child jobs that an `AdvanceFunctions` command creates."""
         parts: list[Part] = []
         if not self._dispatcher.is_settled or self._ready.room is not None:
             return parts
         for session, share in (taker for group in groups for taker in self._takers(group)):
             session.credit -= share
-            parts.append((AssignNext(session.worker_id, share), _Taking(self, session, share)))
+            parts.append(
+                (AssignNext(session.worker_id, share), _AssignmentCallback(self, session, share))
+            )
         return parts
 
     def parts_of_run(self, schedule_id: str, spec: JobSpec) -> list[Part]:
-        """As `parts`, for the run that the launch right before them creates."""
+        """Like `parts`, for the run that the preceding schedule launch creates."""
         if not self._dispatcher.is_settled or self._raft.feature_level < RUNS_LEVEL:
             return []
         takers = self._takers(JobGroup(spec, [b""]))
         for taker in takers:
             taker.session.credit -= 1
         return [
-            (AssignRun(taker.session.worker_id, schedule_id), _Taking(self, *taker))
+            (AssignRun(taker.session.worker_id, schedule_id), _AssignmentCallback(self, *taker))
             for taker in takers
         ]
 
     def next_parts(self, reports: Sequence[Report]) -> list[Part]:
-        """The same for what may follow from the ends that are reported right before: whoever had
-        the last job has room for the next."""
+        """Like `parts`, for jobs that the reported completions may make ready. They go to the
+        worker that ran the preceding job, if it has credit."""
         watched = self._raft.state.tables.watched
         parts: list[Part] = []
         if not watched or not self._dispatcher.is_settled or self._ready.room is not None:
             return parts
         if self._registry.capacity.is_mixed:
-            return parts  # nobody knows yet whether these had better run elsewhere
+            return parts  # It is not known yet whether these jobs should avoid preemptible workers.
         for report in reports[:TAKERS_MAX]:
             session = self._registry.sessions.get(report.worker_id)
             if session is None or session.is_kept or session.credit <= 0:
@@ -139,7 +140,7 @@ class ImmediateDispatch:
             if count:
                 session.credit -= count
                 command = AssignNext(session.worker_id, count)
-                parts.append((command, _Taking(self, session, count)))
+                parts.append((command, _AssignmentCallback(self, session, count)))
         return parts
 
     def _taker(self, group: JobGroup, reserved: int) -> Session | None:
@@ -156,13 +157,14 @@ class ImmediateDispatch:
         return takers[0].session if takers else None
 
     def _takers(self, group: JobGroup) -> list[Taker]:
-        """Workers with room for jobs that are due and that no other comes before."""
+        """Choose workers for the group. Return none if its jobs are not due or not first in
+        line."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
         if group.waits or not self._ready.starts_at_once(queue, name, self.under_way + count):
             return []
-        likes = capacity.stakes.prefer_new(group) if capacity.is_mixed else None
-        return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, likes)
+        prefers_preemptible = capacity.stakes.prefer_new(group) if capacity.is_mixed else None
+        return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, prefers_preemptible)
 
     # -- answers ---------------------------------------------------------------------------------
 
@@ -184,28 +186,30 @@ class ImmediateDispatch:
         delivery.deliver(session, rows, reserved)
 
     def miss(self, session: Session, reserved: int, error: Exception) -> None:
-        """There is no answer, or nothing was proposed."""
+        """Handle an assignment that was rejected or has an unknown outcome."""
         if isinstance(error, OutcomeUnknown):
-            task = asyncio.create_task(self._find_out(session))
+            task = asyncio.create_task(self._resolve_unknown(session))
             self._asking.add(task)
             task.add_done_callback(self._asking.discard)
         else:
             self._dispatcher.delivery.deliver(session, [], reserved)
 
-    async def _find_out(self, session: Session) -> None:
-        """Nobody knows the ids of what may have been assigned. Once it is settled the worker has to
-        introduce itself again and say what it runs: the rest is taken back from it. One that polls
-        is asked that by every heartbeat."""
+    async def _resolve_unknown(self, session: Session) -> None:
+        """Resolve an assignment with an unknown outcome, whose job ids are unknown too.
+
+        After a barrier commit, the worker is made to reconnect and list its jobs, and all others
+        are released. A polling worker lists its jobs in every heartbeat anyway.
+        """
         if not await self._dispatcher.settled(session):
             return
-        # Perhaps it has connected anew meanwhile, and introduced itself too early.
+        # Use the current session, because the worker may have reconnected before the barrier.
         current = self._registry.sessions.get(session.worker_id)
         if current is not None and current.sink is not None and not current.polls:
             current.sink.close_moved(self._raft.leader_http)
 
 
-class _Taking:
-    """Waits for one assignment's answer."""
+class _AssignmentCallback:
+    """The callback for one immediate assignment."""
 
     __slots__ = ("_immediate", "_reserved", "_session")
 

@@ -1,8 +1,8 @@
-"""Workers that are kept for large jobs.
+"""Reserves workers for jobs with large resource requirements, to prevent starvation.
 
-Small jobs would starve a large one for ever, as there is always room for one more of them. So after
-a minute one worker is kept for it: others that want resources may only start there if they are over
-before the worker could be free anyway.
+Small jobs could fill every gap forever. So after a large job has waited for a minute, one worker is
+reserved for it. Other jobs that need resources may start there only if they will time out before
+the worker becomes free anyway (backfilling).
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from cluster.machine.workers.placement import Wants, suits
 from cluster.raft_state import RaftState
 
 PATIENCE_MS = 60_000
-MISSES_MAX, AGAIN_MS = 3, 10_000  # so often none can be kept until it is tried again
+MISSES_MAX, AGAIN_MS = 3, 10_000  # After MISSES_MAX failed reservations, pause for AGAIN_MS.
 
 
 class Kept(NamedTuple):
-    """A worker that is kept for the jobs of one lane, and when it is free of others at last."""
+    """A reservation: the lane that it is for, and the latest time at which the worker is free."""
 
     lane: KeyedLane
     free_ms: int
 
 
 class KeptWorkers:
-    """`opens_ms`: when somebody will have waited long enough; 0: nobody. `freed`: workers that
-    others may use again."""
+    """The current reservations. `opens_ms` is when the next lane qualifies for one, or 0. `freed`
+    holds the workers whose reservation has ended."""
 
     def __init__(
         self, raft: RaftState, registry: WorkerRegistry, may_start: Callable[[KeyedLane], bool]
@@ -39,10 +39,11 @@ class KeptWorkers:
         self._registry = registry
         self._may_start = may_start
         self._kept: dict[int, Kept] = {}
-        self._patient: dict[KeyedLane, None] = {}  # those in the heap
-        self._patience: list[tuple[int, int, KeyedLane]] = []  # when it ends
-        self._numbers = count()  # lanes cannot be compared
-        self._misses, self._again_ms = 0, 0  # lanes for whom none could be kept
+        self._queued: dict[KeyedLane, None] = {}  # The lanes in the heap below.
+        # By the time at which each qualifies.
+        self._due_heap: list[tuple[int, int, KeyedLane]] = []
+        self._numbers = count()  # Breaks ties, because lanes are not comparable.
+        self._misses, self._again_ms = 0, 0  # Counts failed reservations.
         self.freed: set[int] = set()
         self.opens_ms = 0
 
@@ -51,11 +52,11 @@ class KeptWorkers:
 
     def forget(self) -> None:
         self._kept.clear()
-        self._patient.clear()
-        self._patience.clear()
+        self._queued.clear()
+        self._due_heap.clear()
 
     def review(self) -> None:
-        """Let go what nobody could use who it is kept for."""
+        """End reservations whose worker has left or whose lane cannot start a job."""
         for worker_id, kept in list(self._kept.items()):
             if worker_id not in self._registry.sessions or not self._may_start(kept.lane):
                 self.let_go(worker_id)
@@ -68,30 +69,30 @@ class KeptWorkers:
         return self._raft.now_ms + lane.next_timeout_ms() <= kept.free_ms
 
     def let_go(self, worker_id: int) -> None:
-        """Others may use the worker again, or have it kept."""
+        """End the worker's reservation, if it has one."""
         kept = self._kept.pop(worker_id, None)
         if kept is not None:
             self.freed.add(worker_id)
             self._misses = 0
 
     def wait(self, lane: KeyedLane, pause_ms: int = 0) -> None:
-        """For a worker that is kept, behind all whose patience has ended already."""
-        if (head := lane.head()) is not None and lane not in self._patient:
-            self._patient[lane] = None
+        """Queue the lane for a reservation, behind the lanes that already qualify."""
+        if (head := lane.head()) is not None and lane not in self._queued:
+            self._queued[lane] = None
             at_ms = max(head[1] + PATIENCE_MS, self._raft.now_ms + pause_ms)
-            heappush(self._patience, (at_ms, next(self._numbers), lane))
+            heappush(self._due_heap, (at_ms, next(self._numbers), lane))
 
     def keep_one(self, resting: Container[KeyedLane]) -> None:
-        """Keep a worker for a lane whose first job has waited for long. For that all workers are
-        looked at: so one lane has its turn in each pass, and few in vain."""
+        """Reserve a worker for one lane whose first job has waited too long. This scans all
+        workers, so each pass tries only one lane."""
         now_ms = self._raft.now_ms
         if self._misses >= MISSES_MAX and now_ms >= self._again_ms:
             self._misses = 0
-        while self._misses < MISSES_MAX and self._patience and self._patience[0][0] <= now_ms:
-            lane = heappop(self._patience)[2]
-            del self._patient[lane]
+        while self._misses < MISSES_MAX and self._due_heap and self._due_heap[0][0] <= now_ms:
+            lane = heappop(self._due_heap)[2]
+            del self._queued[lane]
             if lane not in resting or any(k.lane is lane for k in self._kept.values()):
-                continue  # it waits again when it rests
+                continue  # The lane is queued again when it is next parked.
             if not self._may_start(lane):
                 self.wait(lane, AGAIN_MS)
                 continue
@@ -100,7 +101,7 @@ class KeptWorkers:
                 self._misses += 1
                 self._again_ms = now_ms + AGAIN_MS
             break
-        self.opens_ms = self._patience[0][0] if self._patience else 0
+        self.opens_ms = self._due_heap[0][0] if self._due_heap else 0
         if self.opens_ms and self._misses >= MISSES_MAX:
             self.opens_ms = max(self.opens_ms, self._again_ms)
 

@@ -1,8 +1,8 @@
-"""The most free workers of very many pools, found without asking each of them.
+"""Finds the workers with the most credit when there are too many pools to scan.
 
-Where every worker has a queue of its own beside the one that all share, there are as many pools as
-workers. So pools are grouped by each queue that they offer and by their tasks: most jobs are for
-one or two groups. In a group pools stand by what their most free worker can take.
+If every worker has a private queue besides a shared one, there are as many pools as workers. So
+pools are grouped by each queue that they offer and by their tasks, and most jobs match one or two
+groups. A group orders its pools by the credit of their best worker.
 """
 
 from __future__ import annotations
@@ -23,17 +23,19 @@ if TYPE_CHECKING:
     from cluster.actors.dispatch.capacity import Pool
     from cluster.actors.dispatch.queues.ready import ReadyQueues
 
-MANY = 32  # pools; fewer are asked one by one
-LANES_KNOWN_MAX = 10_000  # names of queues and tasks are the users'
+MANY = 32  # Up to this many pools are scanned directly.
+LANES_KNOWN_MAX = 10_000  # Bounds the cache, because users choose queue and task names.
 STALE_MIN = 100
 ANY = "*"
 
 LaneKey = tuple[str, str]
-Place = tuple[int, int, "Pool"]  # what its most free worker can take at most, negated
+# A heap entry. It starts with an upper bound of the pool's best credit, negated.
+Place = tuple[int, int, "Pool"]
 
 
 class Group:
-    """Pools that offer a queue and the same tasks. `free` of their workers can take something."""
+    """Pools that share a queue and offer the same tasks. `free` counts their workers with
+    credit."""
 
     def __init__(self, tasks: frozenset[str], is_last: bool, is_preemptible: bool) -> None:
         self.tasks = tasks
@@ -42,8 +44,8 @@ class Group:
         self.pools: dict[Pool, None] = {}
         self.free = self.members = 0
         self._places: list[Place] = []  # a heap
-        self._known: dict[Pool, Place] = {}  # of all places of a pool this one counts
-        self._numbers = count()  # pools cannot be compared
+        self._known: dict[Pool, Place] = {}  # Each pool's current heap entry. Others are stale.
+        self._numbers = count()  # Breaks ties, because pools are not comparable.
 
     def add(self, pool: Pool) -> None:
         self.pools[pool] = None
@@ -59,7 +61,7 @@ class Group:
         self._known.pop(pool, None)
 
     def rise(self, pool: Pool, credit: int) -> None:
-        """A worker of this pool can take so much now."""
+        """Record that a worker of this pool now has `credit`."""
         known = self._known.get(pool)
         if known is not None and -known[0] >= credit:
             return
@@ -70,7 +72,7 @@ class Group:
             heapify(self._places)
 
     def most_free(self, wanted: int) -> list[Place]:
-        """So many pools whose most free workers can take most."""
+        """Return the entries of the `wanted` pools whose best workers have the most credit."""
         places, known = self._places, self._known
         found: list[Place] = []
         while places and len(found) < wanted:
@@ -94,17 +96,18 @@ class Group:
 
 
 class ManyPools:
-    """All pools of a leader, once there are many."""
+    """An index of all pools, used when there are more than MANY."""
 
     def __init__(self, pools: Iterable[Pool]) -> None:
-        # By queue, and then by what else they have in common.
+        # By queue, then by (tasks, is_last, is_preemptible).
         self._groups: dict[str, dict[tuple[frozenset[str], bool, bool], Group]] = {}
         self._serving: dict[LaneKey, list[Group]] = {}
-        # Whoever has a job that may start and whoever could take it, one of them stands here.
+        # Invariant: if a worker could take a job, the job's lane is in `news` or the worker's pool
+        # is in `_freed`.
         self.news: dict[AnyLane, None] = {}
         self._freed: dict[Pool, None] = {}
-        self._anywhere: dict[Pool, None] = {}  # those that offer any queue are always asked
-        self._version = -1  # of the lanes
+        self._anywhere: dict[Pool, None] = {}  # Pools that offer `*` are always checked.
+        self._version = -1  # The version of the ready queues.
         for pool in pools:
             self.add(pool)
 
@@ -139,26 +142,26 @@ class ManyPools:
         self._anywhere.pop(pool, None)
 
     def _forget(self, queue: str, names: frozenset[str]) -> None:
-        """Which groups serve these lanes."""
+        """Invalidate the cached groups for these lanes."""
         if queue == ANY:
             self._serving.clear()
         for name in names:
             self._serving.pop((queue, name), None)
 
     def freed(self, pool: Pool, credit: int) -> None:
-        """One more of its workers can take something, which is so much."""
+        """Record that one more worker of the pool has credit, in the amount of `credit`."""
         for group in pool.groups:
             group.free += 1
             group.rise(pool, credit)
         self._freed[pool] = None
 
     def filled(self, pool: Pool) -> None:
-        """One worker less can."""
+        """Record that one worker fewer of the pool has credit."""
         for group in pool.groups:
             group.free -= 1
 
     def serving(self, lane: LaneKey) -> list[Group]:
-        """Those whose workers take such jobs; each pool is in one of them."""
+        """Return the groups that serve this lane. No pool is in more than one of them."""
         found = self._serving.get(lane)
         if found is None:
             if len(self._serving) >= LANES_KNOWN_MAX:
@@ -174,8 +177,8 @@ class ManyPools:
     def worth_a_look(
         self, ready: ReadyQueues, pools_max: int, *, is_last: bool
     ) -> list[tuple[Pool, LaneHeaps]]:
-        """Pools with a worker that may get something now, and what waits for them. Others may, too,
-        if any do."""
+        """Return pools that may get a job now, each with its lanes. The list may be incomplete, but
+        it is empty only if there is no such pool."""
         if self._version != ready.version:
             self._version = ready.version
             ready.follow(self)
@@ -184,7 +187,8 @@ class ManyPools:
         for lane in [*self.news]:
             groups = [group for group in self.serving(lane.key) if group.free]
             if not groups or is_empty(lane) or not ready.may_start(*lane.key):
-                del self.news[lane]  # whoever is freed finds it, or it tells when it has a job
+                # It is found again when a worker gets credit or the lane gets a job.
+                del self.news[lane]
             elif len(found) < pools_max and _may_start(ready, lane):
                 groups = [group for group in groups if group.is_last is is_last]
                 wanted = min(ready.waits(lane), pools_max - len(found))
@@ -199,21 +203,21 @@ class ManyPools:
                 if any(_may_start(ready, lane) for lane in lanes):
                     found[pool] = None
                 else:
-                    self.news |= dict.fromkeys(lanes)  # until they may
+                    # Watch these lanes until their jobs can start.
+                    self.news |= dict.fromkeys(lanes)
                     del self._freed[pool]
         anywhere = [pool for pool in self._anywhere if pool.size and pool.is_last is is_last]
         return [(pool, pool.served(ready)) for pool in found | dict.fromkeys(anywhere)]
 
 
 def _may_start(ready: ReadyQueues, lane: AnyLane) -> bool:
-    """Whether its first job may, if somebody has room."""
+    """Return whether the lane's first job could start on a free worker."""
     head, held_from = lane.head(), ready.held_from or HELD_BY_NOBODY
     return head is not None and head[0] < held_from and ready.waits(lane) > 0
 
 
 def most_free(groups: Sequence[Group], wanted: int) -> list[Pool]:
-    """The pools of so many workers that can take most: each of these is the first of its pool, or
-    comes after it."""
+    """Return up to `wanted` pools that together hold the `wanted` workers with the most credit."""
     if len(groups) == 1:
         return [pool for _, _, pool in groups[0].most_free(wanted)]
     places = chain.from_iterable(group.most_free(wanted) for group in groups)

@@ -1,11 +1,11 @@
-"""Gives jobs that want something of their worker to those that have it.
+"""Places jobs that have requirements (labels or resources) on suitable workers.
 
-Most jobs want nothing and never get here. Jobs with requirements are placed first, the most urgent
-first, so that a job that could run anywhere does not take the only suitable slot. Priority and age
-still hold: a plain job that is ahead in line gets the slot if it has no free slot elsewhere.
+Such jobs are placed first, the most urgent first, so that a plain job does not take the only
+suitable slot. Priority and age still apply: a plain job that is ahead in line gets the slot if it
+has no free slot elsewhere.
 
-There may be a job for each of ten thousand hosts. So each is looked at when it comes, and again
-when a worker has room that it lacked; else it rests, and costs nobody anything.
+There may be a lane for each of ten thousand hosts. So a lane is examined when it gets a job, and is
+then parked ("resting") until a suitable worker has new capacity.
 """
 
 from __future__ import annotations
@@ -48,41 +48,43 @@ from cluster.plan import COUNT_MAX
 from cluster.policy.dispatch.ring import WHOLE, Ring
 from cluster.raft_state import RaftState
 
-LANES_AT_ONCE = 2_000  # that are sorted by their first jobs
-LOOKS_AT_ONCE = 5_000  # at workers; others run before the next pass
-LANES_FOR_LOOK = 4  # that are asked whether a worker has room for them
-LOOKS_FOR_SHARE = 20  # what it costs beside to give a job away
-FEW = 4  # workers with a label are looked up if they are less than a quarter of those that are free
+LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
+LOOKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.
+LANES_FOR_LOOK = 4  # Checking this many parked lanes costs as much as one worker check.
+LOOKS_FOR_SHARE = 20  # The cost of building one share, in worker checks.
+FEW = 4  # Use the label index if it yields fewer than a quarter of the free workers.
 
 LaneKey = tuple[str, str]
-Among = dict[Session, None] | None  # the workers that may be right for a lane; None: any
-Alike = tuple[LaneKey, Labels, Labels, tuple[str, ...]]
+Among = dict[Session, None] | None  # The candidate workers for a lane. None means all workers.
+DemandKey = tuple[LaneKey, Labels, Labels, tuple[str, ...]]
 
 
-def _alike(session: Session) -> int:
+def _no_preference(session: Session) -> int:
     return 0
 
 
 class Placement:
-    """`opens_ms`: when somebody will have waited long enough for a worker to be kept; 0: nobody.
-    `is_behind`: there was more to look at than fits in one pass."""
+    """Matches jobs with requirements to workers. `opens_ms` is when the next lane qualifies for a
+    reserved worker, or 0. `is_behind` means that the last pass ran out of its budget."""
 
     def __init__(self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues) -> None:
         self._raft = raft
         self._registry = registry
         self._ready = ready
-        self._given: dict[int, tuple[int, Wants]] = {}  # jobs that are not booked yet
-        self._going = Bookings()
+        self._given: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
+        self._in_flight = Bookings()
         self._kept = KeptWorkers(raft, registry, self._may_start)
-        self._awake: dict[LaneKey, dict[KeyedLane, Among]] = {}  # to be looked at
+        self._awake: dict[LaneKey, dict[KeyedLane, Among]] = {}  # Lanes to examine.
         self._resting = RestingLanes()
-        self._numbers = count()  # lanes cannot be compared
-        # Workers that those who rest have not looked at, or not behind one of them.
+        self._numbers = count()  # Rotates the order of equally good workers.
+        # Workers to check against parked lanes, each with the lane after which to resume.
         self._news: dict[Session, RestingLane | None] = {}
         self._later: dict[Session, RestingLane | None] = {}
-        self._changed: set[int] = set()  # workers that others may use again
-        self._failed: dict[Alike, Amounts] = {}  # what nobody had room for in this pass
-        self._looks = 0
+        self._changed: set[int] = set()  # Workers whose in-flight resources were settled.
+        self._failed: dict[
+            DemandKey, Amounts
+        ] = {}  # Demands that no worker could meet in this pass.
+        self._budget = 0
         self.is_behind = False
 
     @property
@@ -91,8 +93,8 @@ class Placement:
 
     @property
     def is_short(self) -> bool:
-        """Whether a worker has got back resources that somebody may wait for. Its slot comes back
-        before."""
+        """Whether resources were freed that a parked lane may need. A worker's credit returns
+        before its resources do, so this needs its own wake-up."""
         return len(self._resting) > 0 and bool(self._tables.job_keys.bookings.freed)
 
     @property
@@ -100,33 +102,32 @@ class Placement:
         return self._raft.state.tables
 
     def forget(self) -> None:
-        """Nothing is under way."""
+        """Drop all in-flight assignments, and stop tracking changes."""
         self._given.clear()
-        self._going = Bookings()
+        self._in_flight = Bookings()
         self.pause()
 
     def pause(self) -> None:
-        """Nobody is asked for a while: it costs nothing, and begins anew."""
+        """Stop tracking changes. The next pass starts from scratch."""
         self._kept.forget()
         self._ready.placed_news = self._registry.capacity.news = None
         self._tables.job_keys.bookings.freed = None
 
     def settle(self, job_ids: Iterable[int]) -> None:
-        """The state tells what became of them."""
+        """Drop the in-flight records of these jobs, whose outcome the state now shows."""
         for job_id in job_ids if self._given else ():
             if (given := self._given.pop(job_id, None)) is not None:
-                self._going.book(*given, -1)
+                self._in_flight.book(*given, -1)
                 self._changed.add(given[0])
 
     def share_out(self, jobs_max: int) -> list[Share]:
-        """One pass; nobody waits for a worker that could take him when no share comes back, unless
-        it `is_behind`."""
-        self._looks, self.is_behind = LOOKS_AT_ONCE, False
+        """Run one pass. If it returns no share and `is_behind` is False, no job can be placed."""
+        self._budget, self.is_behind = LOOKS_AT_ONCE, False
         self._failed.clear()
-        self._hear()
+        self._collect_changes()
         shares: list[Share] = []
         for _, lane, among in sorted(self._first(), key=itemgetter(0)):
-            if self._looks <= 0:
+            if self._budget <= 0:
                 self.is_behind = True
                 break
             given = self._serve(lane, among, jobs_max)
@@ -137,18 +138,19 @@ class Placement:
         self._news.update((each, at) for each, at in self._later.items() if each.credit > 0)
         self._later.clear()
         self.is_behind |= bool(self._news)
-        self.is_behind &= not self._ready.is_behind  # then only the next round finds more
+        # In that case only the next round can find more.
+        self.is_behind &= not self._ready.is_behind
         return shares
 
     # -- who is looked at ------------------------------------------------------------------------
 
-    def _hear(self) -> None:
-        """What has changed since the last pass."""
+    def _collect_changes(self) -> None:
+        """Collect the lanes and workers that have changed since the last pass."""
         bookings, capacity = self._tables.job_keys.bookings, self._registry.capacity
         lanes, news, freed = self._ready.placed_news, capacity.news, bookings.freed
         self._ready.placed_news, capacity.news, bookings.freed = {}, {}, set()
         self._kept.review()
-        if lanes is None or news is None or freed is None:  # nobody has listened until now
+        if lanes is None or news is None or freed is None:  # Tracking was off, so start over.
             self._awake, self._resting = {}, RestingLanes()
             self._kept.forget()
             lanes, news, freed = dict.fromkeys(self._ready.all_placed()), {}, set()
@@ -163,22 +165,22 @@ class Placement:
         self._news.update((known[each], None) for each in freed if each in known)
         if not self._resting:
             self._news.clear()
-        while self._news and self._looks > 0:
+        while self._news and self._budget > 0:
             self._wake_for(*self._news.popitem())
 
     def _wake_for(self, session: Session, after: RestingLane | None) -> None:
-        """As many of those who rest look at this worker as it has slots, if it has room for them.
-        The others follow in the next pass, if any are left."""
+        """Wake parked lanes that fit this worker, up to one per free slot. Any further lanes are
+        woken in the next pass."""
         row, pool = self._tables.workers.get(session.worker_id), session.pool
         if row is None or pool is None:
             return
         wanted, left, held = session.credit, dict[str, int](), dict[LaneKey, bool]()
         held_from = self._ready.held_from or HELD_BY_NOBODY
         for seen, place in enumerate(self._resting.of(pool, row.spec.labels, after), 1):
-            if wanted <= 0 or self._looks <= 0:
+            if wanted <= 0 or self._budget <= 0:
                 self._later[session] = after
                 break
-            self._looks -= not seen % LANES_FOR_LOOK
+            self._budget -= not seen % LANES_FOR_LOOK
             after, (head, _, lane) = place, place
             assert lane.wants is not None
             for name, amount in lane.wants.resources:
@@ -191,15 +193,15 @@ class Placement:
                     continue
                 if lane.key not in held:
                     held[lane.key] = self._is_held(lane.key)
-                wanted -= not held[lane.key] and head[0] < held_from  # the others wait for that
+                wanted -= not held[lane.key] and head[0] < held_from  # A blocked lane uses no slot.
                 among = self._awake.setdefault(lane.key, {}).setdefault(lane, {})
                 if among is not None:
                     among[session] = None
 
     def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, Among]]:
-        """Those who may start now, by their first jobs."""
+        """Yield the awake lanes that can start a job now, each with its first job's sort key."""
         held_from = self._ready.held_from or HELD_BY_NOBODY
-        # In an overload some stay awake, and may not stand in the way of others.
+        # In an overload, held-back lanes stay awake and must not use up the budget.
         left = LANES_AT_ONCE if held_from == HELD_BY_NOBODY else COUNT_MAX
         for key, lanes in list(self._awake.items()):
             if self._is_held(key):
@@ -215,16 +217,16 @@ class Placement:
                 if head is not None and head[0] < held_from:
                     yield head, lane, among
                 elif head is None and not self._ready.is_behind:
-                    self._sleep(lane)  # it tells when it has a job that may start
+                    self._sleep(lane)  # The lane reports when it has a job that can start.
                     self._resting.drop(lane)
 
     def _is_held(self, key: LaneKey) -> bool:
-        """Whether no job of this queue and name may start now, wherever."""
+        """Return whether a pause or limit blocks all jobs of this queue and task."""
         room = self._ready.room
         return not self._ready.may_start(*key) or (room is not None and not room.of(key))
 
     def _may_start(self, lane: KeyedLane) -> bool:
-        """Whether its first job may, if a worker has room."""
+        """Return whether the lane's first job could start on a free worker."""
         head, held_from = lane.head(), self._ready.held_from or HELD_BY_NOBODY
         return head is not None and head[0] < held_from and not self._is_held(lane.key)
 
@@ -235,7 +237,7 @@ class Placement:
             self._awake.pop(lane.key, None)
 
     def _rest(self, lane: KeyedLane) -> None:
-        """Until a worker has room that could be right."""
+        """Park the lane until a worker that may suit it has capacity."""
         self._sleep(lane)
         wants, head = lane.wants, lane.head()
         if wants is None or head is None:
@@ -252,13 +254,12 @@ class Placement:
     # -- who takes it ----------------------------------------------------------------------------
 
     def _candidates(self, lane: KeyedLane, wants: Wants) -> Iterator[Session]:
-        """Workers with a free slot, those first that jobs prefer, and then those that can take
-        most."""
+        """Yield the workers with a free slot: preferred workers first, then by credit."""
         capacity, labels = self._registry.capacity, self._tables.workers.labels
         free = capacity.serving(*lane.key)[1]
         if not free:
             return
-        liking_of, most = self._likings(lane, wants)
+        score_of, most = self._scoring(lane, wants)
         some = labels.with_all(wants.requires)
         if some is not None and FEW * len(some) < free:
             yield from self._ranked(some, lane, wants)
@@ -269,13 +270,14 @@ class Placement:
             yield from self._ranked(first, lane, wants)
             yield from (s for s in capacity.free_for(*lane.key) if s.worker_id not in first)
             return
-        for liking in range(most, -1, -1):
+        for score in range(most, -1, -1):
             for session in capacity.free_for(*lane.key):
-                if liking_of(session) == liking:
+                if score_of(session) == score:
                     yield session
 
     def _ranked(self, worker_ids: Iterable[int], lane: KeyedLane, wants: Wants) -> list[Session]:
-        """Of these workers. Among equals another one is the first each time."""
+        """Sort these workers by preference and credit, and drop those without credit. Ties
+        rotate."""
         known = self._registry.sessions
         found = [
             session
@@ -286,23 +288,23 @@ class Placement:
             and session.pool.serves(*lane.key)
         ]
         turn = next(self._numbers) % len(found) if found else 0
-        liking_of, _ = self._likings(lane, wants)
+        score_of, _ = self._scoring(lane, wants)
         return sorted(
             found[turn:] + found[:turn],
-            key=lambda each: (-liking_of(each), each.is_last, -each.credit),
+            key=lambda each: (-score_of(each), each.is_last, -each.credit),
         )
 
-    def _likings(self, lane: KeyedLane, wants: Wants) -> tuple[Callable[[Session], int], int]:
-        """How much the next job of a lane likes a worker, and how much it could. What people have
-        said counts most, and then whether the worker may be taken back."""
+    def _scoring(self, lane: KeyedLane, wants: Wants) -> tuple[Callable[[Session], int], int]:
+        """Return a function that scores a worker for the lane's next job, and the highest score.
+        Preferred labels count more than whether the worker is preemptible."""
         capacity, workers = self._registry.capacity, self._tables.workers
         head = lane.head() if capacity.is_mixed else None
         job = self._tables.jobs.get(head[2]) if head is not None else None
         likes = capacity.stakes.prefer_placed(job, wants) if job is not None else None
         if likes is None and not wants.prefers:
-            return _alike, 0
+            return _no_preference, 0
 
-        def liking(session: Session) -> int:
+        def score(session: Session) -> int:
             row = workers.get(session.worker_id)
             pleased = pleases(row.spec.labels, wants) if row is not None else 0
             if likes is None:
@@ -311,21 +313,21 @@ class Placement:
             return 2 * pleased + is_right
 
         most = len(wants.prefers)
-        return liking, most if likes is None else 2 * most + 1
+        return score, most if likes is None else 2 * most + 1
 
     def _able(self, lane: KeyedLane, wants: Wants, among: Among, most: int) -> list[Session]:
-        """Up to so many workers that can take a job of the lane now, in the order of
+        """Return up to `most` workers that can take a job of the lane now, in the order of
         `_candidates`."""
         names = tuple([name for name, _ in wants.resources])
-        alike, found = (lane.key, wants.requires, wants.avoids, names), list[Session]()
-        failed = self._failed.get(alike)
+        demand_key, found = (lane.key, wants.requires, wants.avoids, names), list[Session]()
+        failed = self._failed.get(demand_key)
         if (
             among is None
             and failed is not None
             and not self._kept
             and covers(wants.resources, failed)
         ):
-            return found  # who wants no more found nobody
+            return found  # An equal or smaller demand has already failed.
         workers = self._tables.workers
         some = (
             self._candidates(lane, wants)
@@ -333,7 +335,7 @@ class Placement:
             else self._ranked([s.worker_id for s in among], lane, wants)
         )
         for session in some:
-            self._looks -= 1
+            self._budget -= 1
             row = workers.get(session.worker_id)
             if row is None or not suits(row.spec.labels, wants):
                 continue
@@ -344,7 +346,7 @@ class Placement:
                 if len(found) >= most:
                     break
         if among is None and not found:
-            self._failed[alike] = wants.resources
+            self._failed[demand_key] = wants.resources
         return found
 
     def _serve(self, lane: KeyedLane, among: Among, jobs_max: int) -> list[Share]:
@@ -354,17 +356,18 @@ class Placement:
             return self._serve_by_key(
                 lane, wants, self._able(lane, wants, among, COUNT_MAX), jobs_max
             )
-        liking_of, _ = self._likings(lane, wants)
+        score_of, _ = self._scoring(lane, wants)
         able = [
-            (liking_of(session), session) for session in self._able(lane, wants, among, len(lane))
+            (score_of(session), session) for session in self._able(lane, wants, among, len(lane))
         ]
-        equals = Counter(liking for liking, _ in able)
+        equals = Counter(score for score, _ in able)
         suitable = {session for _, session in able}
-        for liking, session in able:
+        for score, session in able:
             if lane.head() is None:
                 break
-            fair = -(-len(lane) // equals[liking])  # others come when these are full
-            equals[liking] -= 1
+            # Less preferred workers get jobs only when these are full.
+            fair = -(-len(lane) // equals[score])
+            equals[score] -= 1
             most = min(self._room(session, wants), fair)
             if jobs := self._take(lane, session, suitable, most, jobs_max):
                 shares.append(Share(session, jobs))
@@ -420,7 +423,7 @@ class Placement:
         """Whether other workers than these have free slots for all jobs of a plain lane."""
         left = self._ready.waits(plain)
         for session in self._registry.capacity.free_for(*plain.key):
-            self._looks -= 1
+            self._budget -= 1
             if session not in suitable:
                 left -= session.credit
                 if left <= 0:
@@ -430,10 +433,11 @@ class Placement:
     def _serve_by_key(
         self, lane: KeyedLane, wants: Wants, able: list[Session], jobs_max: int
     ) -> list[Share]:
-        """Among equals each job goes to the worker that its key belongs to."""
+        """Assign a sticky queue's jobs. Among equally preferred workers, each job goes to its key's
+        home."""
         ring, given = Ring(), dict[Session, list[Job]]()
-        liking_of, _ = self._likings(lane, wants)
-        likings = {session: liking_of(session) for session in able}
+        score_of, _ = self._scoring(lane, wants)
+        scores = {session: score_of(session) for session in able}
         for session in able:
             ring.add(session.worker_id)
         suitable = set(able)
@@ -441,7 +445,7 @@ class Placement:
             value = sticky_value(self._raft.state, self._ready, lane.queue, head[2])
             near = ring.near(value) if value is not None else []
             far = {worker_id: distance for distance, worker_id in reversed(near)}
-            session = min(able, key=lambda e: (-likings[e], far.get(e.worker_id, WHOLE), -e.credit))
+            session = min(able, key=lambda e: (-scores[e], far.get(e.worker_id, WHOLE), -e.credit))
             if session.credit <= 0 or self._room(session, wants) <= 0:
                 able.remove(session)
                 continue
@@ -453,7 +457,7 @@ class Placement:
         return [Share(session, jobs) for session, jobs in given.items()]
 
     def _room(self, session: Session, wants: Wants) -> int:
-        """How many such jobs can begin there now, as far as resources go."""
+        """Return how many such jobs fit into the worker's free resources."""
         if not wants.resources:
             return COUNT_MAX
         worker_id = session.worker_id
@@ -466,13 +470,13 @@ class Placement:
         return max(min(rooms, default=COUNT_MAX), 0)
 
     def _left(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
-        """How much of a resource nobody has taken."""
+        """Return the worker's unused amount of a resource."""
         booked = self._tables.job_keys.bookings.taken(worker_id, name)
-        return has(labels, name) - booked - self._going.taken(worker_id, name)
+        return has(labels, name) - booked - self._in_flight.taken(worker_id, name)
 
     def _give(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
         self._kept.let_go(worker_id)
-        self._looks -= LOOKS_FOR_SHARE
+        self._budget -= LOOKS_FOR_SHARE
         for job in jobs:
             self._given[job.id] = worker_id, wants
-            self._going.book(worker_id, wants, +1)
+            self._in_flight.book(worker_id, wants, +1)

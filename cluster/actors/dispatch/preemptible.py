@@ -1,8 +1,8 @@
-"""Lets jobs change places, where some workers may be taken back at any time and others are steady.
+"""Moves jobs between preemptible workers, such as spot instances, and stable workers.
 
-The dispatcher has decided which jobs start now. Here the shorter ones go to preemptible workers and
-the others to steady ones, as far as there are free slots or somebody to change with. So no slot is
-left free for somebody who might come.
+The dispatcher has already decided which jobs start. Jobs with little to lose, such as short ones,
+then move to preemptible workers, and the others to stable workers. A job moves only into a free
+slot or by a swap, so no job waits for this.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cluster.actors.workers.session import Session
     from cluster.machine.state import State
 
-CHANGES_TRIED = 8  # others that are asked whether they can take a job's place
+CHANGES_TRIED = 8  # Swap partners that are tried per job.
 
 LaneKey = tuple[str, str]
 
@@ -32,11 +32,12 @@ LaneKey = tuple[str, str]
 class RunTimes(Protocol):
     def known_s(self, queue: str, name: str) -> float | None: ...
     def look(self) -> object:
-        """What is known may be old: it is looked up while others go on."""
+        """Refresh the run times in the background if they are out of date."""
 
 
 class Stakes:
-    """What is lost with a worker, job by job. `run_times`: None where nobody tells them."""
+    """Estimates each job's stake: how much is lost if its worker is preempted. `run_times` is None
+    if no run times are available."""
 
     def __init__(self, state: Callable[[], State] | None) -> None:
         self._state = state
@@ -50,7 +51,7 @@ class Stakes:
         return patience_ms(self._usual_s(lane), priority)
 
     def prefer_new(self, group: JobGroup) -> bool | None:
-        """Whether jobs that are about to be created had better go to preemptible workers."""
+        """Return whether new jobs should prefer preemptible workers, or None for no preference."""
         self.look()
         spec = group.spec
         usual_s = self._usual_s((spec.queue, spec.name))
@@ -58,11 +59,11 @@ class Stakes:
         return prefers_preemptible(stake.height)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
-        """The same of a job that waits and wants something of its worker. What it says of
-        preemptible ones itself goes by their labels."""
+        """Like `prefer_new`, for a waiting job with requirements. If the job itself names the
+        preemptible label, that takes precedence."""
         self.look()
         if (PREEMPTIBLE, "false") in wants.prefers:
-            return False  # steady workers have no such label
+            return False  # Stable workers lack the label, so label matching would not find them.
         if any(name == PREEMPTIBLE for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)):
             return None
         return prefers_preemptible(self.of(job))
@@ -82,7 +83,7 @@ class Stakes:
 
     @property
     def any_awaited(self) -> bool:
-        """Whether any job begins after another one."""
+        """Whether any job depends on another job."""
         return self._state is not None and bool(self._state().tables.watched)
 
     def _is_awaited(self, job_id: int) -> bool:
@@ -92,20 +93,20 @@ class Stakes:
 
 
 class ChangeOfPlaces:
-    """One pass over what was dealt."""
+    """One pass that rearranges shares between preemptible and stable workers."""
 
     def __init__(self, capacity: Capacity, sticky: Container[str]) -> None:
-        """Jobs of `sticky` queues have a worker that they belong to."""
+        """Jobs of `sticky` queues have a home worker, and are never moved."""
         self._capacity = capacity
         self._sticky = sticky
-        # Lanes without a free slot, by whether that is to be at preemptible workers.
+        # Lanes known to have no free slot, on preemptible (True) and on stable (False) workers.
         self._full: dict[bool, set[LaneKey]] = {True: set(), False: set()}
-        self._moved: dict[int, Session] = {}  # by job
+        self._moved: dict[int, Session] = {}  # The new worker, by job id.
 
     def deal(
         self, shares: Sequence[tuple[Session, Sequence[Job]]]
     ) -> dict[Session, list[Job]] | None:
-        """The same jobs dealt anew; None: all are in their places."""
+        """Return the rearranged jobs by worker, or None if no job moved."""
         preemptible, steady = list[_Given](), list[_Given]()
         for session, jobs in shares:
             if session.pool is not None:
@@ -118,7 +119,7 @@ class ChangeOfPlaces:
             if prefers_preemptible(given.stake) is not False:
                 break
             if not self._move(given, is_preemptible=False):
-                self._change(given, others)
+                self._swap(given, others)
         for given in steady:
             if not prefers_preemptible(given.stake):
                 break
@@ -141,13 +142,14 @@ class ChangeOfPlaces:
             if job.extra is not None or job.failures or any_awaited:
                 yield _Given(stakes.of(job), session, job)
                 continue
-            kind = id(job.kind)  # like jobs share it
+            kind = id(job.kind)  # Jobs with the same spec share this object.
             if kind not in known:
                 known[kind] = stakes.of(job)
             yield _Given(known[kind], session, job)
 
     def _move(self, given: _Given, *, is_preemptible: bool) -> bool:
-        """To a free slot at such a worker."""
+        """Move a job to a free slot on a preemptible or stable worker. Return whether there was
+        one."""
         lane = given.job.kind.lane
         if lane in self._full[is_preemptible]:
             return False
@@ -157,12 +159,13 @@ class ChangeOfPlaces:
             return False
         session.credit -= 1
         given.session.credit += 1
-        self._full[not is_preemptible].clear()  # it has left its own
+        self._full[not is_preemptible].clear()  # The job's old slot is free now.
         self._moved[given.job.id] = session
         return True
 
-    def _change(self, given: _Given, others: deque[_Given]) -> None:
-        """With the job that has least at stake, if each can run where the other would."""
+    def _swap(self, given: _Given, others: deque[_Given]) -> None:
+        """Swap the job with the one in `others` that has the lowest stake, if both workers can run
+        both."""
         for place, other in enumerate(islice(others, CHANGES_TRIED)):
             if other.stake >= given.stake:
                 return

@@ -1,11 +1,12 @@
-"""Jobs that lost two workers in a row begin alone: if another one is lost, it is known whose doing.
+"""Isolates jobs that may be crashing workers (poison pills).
 
-Such a suspect steps aside until a worker has nothing else that could take it down, and that worker
-gets nothing more until the suspect has ended or has run for longer than ever before. At least half
-of the workers go on as if nothing had happened, but for the last one.
+A job that lost two workers in a row is a *suspect*. It waits until a worker runs nothing else that
+could crash it. That worker gets no other job until the suspect ends or outlasts its earlier
+attempts, so another crash identifies the culprit. At most half of the workers are reserved, but
+always at least one.
 
-Where all jobs of a lost worker turn out to be harmless, something else takes workers down, and no
-suspect waits any longer.
+If all jobs of a lost worker prove harmless, the crashes have another cause, and all waiting
+suspects are released.
 """
 
 from __future__ import annotations
@@ -35,24 +36,24 @@ from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.dispatcher")
 
-PATIENCE_MS = 60_000  # for what runs at a worker; then suspects begin beside others
-TRIAL_MS_MAX = 60_000  # with a single worker all others wait
-SIGN_MS = 500  # between two looks whether a worker has given a sign of life
-LOOKED_AT_ONCE = 5_000  # more than a pass gives out
+PATIENCE_MS = 60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
+TRIAL_MS_MAX = 60_000  # Limits a trial, because with a single worker all other jobs wait.
+SIGN_MS = 500  # The interval between checks for a worker's heartbeat.
+LOOKED_AT_ONCE = 5_000  # More jobs than one pass assigns.
 
 
 @dataclass
 class Trial:
-    """A worker that is kept for one suspect."""
+    """The reservation of a worker for one suspect."""
 
     job: Job
     since_ms: int
     has_begun: bool = False
-    is_told: bool = False  # the state says whether the job was assigned
+    is_decided: bool = False  # Whether the state shows the outcome of the assignment.
 
 
 class Quarantine:
-    """`opens_ms`: when a worker is free again, or was waited for long enough; 0: none is kept."""
+    """Tracks suspects and their trials. `opens_ms` is when a trial needs its next check, or 0."""
 
     def __init__(
         self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, placement: Placement
@@ -61,31 +62,31 @@ class Quarantine:
         self._registry = registry
         self._ready = ready
         self._placement = placement
-        self._returned: deque[Job | Block] = deque()  # not looked at yet
+        self._returned: deque[Job | Block] = deque()  # Jobs of lost workers, not yet examined.
         self._waiting: dict[int, Job] = {}
-        self._taken: set[int] = set()  # those of them that are in no queue any more
+        self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
         self._trials: dict[Session, Trial] = {}
-        self._excused: set[int] = set()  # suspects that begin like others
-        self._harmless: dict[int, set[int]] = {}  # of the jobs of lost workers
+        self._excused: set[int] = set()  # Suspects that may start like other jobs.
+        self._harmless: dict[int, set[int]] = {}  # By lost worker, its jobs that proved harmless.
         self.opens_ms = 0
 
     @property
     def is_behind(self) -> bool:
-        """Whether more came back than one pass looks at."""
+        """Whether some jobs of lost workers have not been examined yet."""
         return bool(self._returned)
 
     @property
     def is_trying(self) -> bool:
-        """Whether others wait for the end of a suspect. Its worker's credit comes before that."""
+        """Whether a trial is in progress, so that the dispatcher must wake when a job ends."""
         return bool(self._trials)
 
     @property
     def aside(self) -> frozenset[int]:
-        """Ready jobs that stand in no queue, as they wait here."""
+        """The ids of ready jobs that wait here instead of in a queue."""
         return frozenset(self._taken)
 
     def forget(self) -> None:
-        """Nobody is kept for anybody; who waits stands in the queues again."""
+        """End all reservations, and return waiting suspects to their queues."""
         self._returned.clear()
         for session in list(self._trials):
             self._release(session)
@@ -101,26 +102,26 @@ class Quarantine:
         self._ready.give_back([job for job in back if self._is_ready(job)])
 
     def see(self, entries: Iterable[Job | Block]) -> None:
-        """These came back from a worker that is gone. Suspects are among the first to begin at the
-        next one: who began there late could be lost with it once more, through no doing of its."""
+        """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
+        suspect that started late on the next worker could be blamed for another job's crash."""
         self._returned.extend(entries)
 
-    def _look(self) -> None:
-        """A few in each pass, which gives out fewer, as a worker may leave 100,000 jobs."""
+    def _find_suspects(self) -> None:
+        """Find the suspects in the next batch of returned jobs. A worker may leave 100,000."""
         for _ in range(min(len(self._returned), LOOKED_AT_ONCE)):
             job = self._returned.popleft()
             if isinstance(job, Job) and job.extra is not None and is_suspect(job):
                 self._waiting[job.id] = job
 
     def sift(self, shares: list[Share]) -> list[Share]:
-        """The same without suspects. Where one was about to begin at an empty worker, it begins
-        there before the others."""
+        """Remove the shares that contain suspects, and requeue their other jobs. If such a worker
+        is empty, reserve it for the suspect."""
         if not self._raft.state.totals.lost_workers:
             return shares
         others = []
         for session, jobs in shares:
             if isinstance(jobs, Taken):
-                aside = {}  # they are not on their own
+                aside = {}  # Jobs that are still in a block cannot be suspects.
             else:
                 some = [job for job in jobs if job.extra is not None]
                 aside = {job.id: job for job in some if self._is_held(job)}
@@ -131,7 +132,7 @@ class Quarantine:
             self._placement.settle([job.id for job in jobs])
             session.credit += len(jobs)
             going = [trial for trial in self._trials.values() if trial.has_begun]
-            begun = {trial.job.id for trial in going if not trial.is_told}
+            begun = {trial.job.id for trial in going if not trial.is_decided}
             suspects = [job for job in aside.values() if job.id not in begun]
             self._waiting.update((job.id, job) for job in suspects)
             self._taken.update(job.id for job in suspects)
@@ -142,11 +143,11 @@ class Quarantine:
         return others
 
     def settle(self, job_ids: Sequence[int]) -> None:
-        """The state tells what became of them."""
+        """Record that the state now shows the outcome of these assignments."""
         if self._trials:
             ids = {*job_ids}
             for trial in self._trials.values():
-                trial.is_told = trial.is_told or (trial.has_begun and trial.job.id in ids)
+                trial.is_decided = trial.is_decided or (trial.has_begun and trial.job.id in ids)
 
     def _is_held(self, job: Job) -> bool:
         if job.id in self._excused:
@@ -155,10 +156,10 @@ class Quarantine:
         return is_suspect(job)
 
     def share_out(self) -> list[Share]:
-        """Suspects that begin now."""
+        """Update the trials, and return the suspects that start now."""
         self.opens_ms = 0
         if self._returned:
-            self._look()
+            self._find_suspects()
         if not self._waiting and not self._trials:
             self._harmless.clear()
             return []
@@ -185,14 +186,15 @@ class Quarantine:
     # -- who waits -------------------------------------------------------------------------------
 
     def _is_ready(self, job: Job) -> bool:
-        """A row lives through one attempt, so identity says that it is still the same one."""
+        """Return whether the job is ready and its row is current. Each attempt has its own row
+        object."""
         return job.state == lifecycle.READY and self._raft.state.tables.jobs.row(job.id) is job
 
     def _has_room(self) -> bool:
         return len(self._trials) < max(len(self._registry.sessions) // 2, 1)
 
     def _choose(self) -> None:
-        """Keeps workers for those who wait, the ones that have least to do."""
+        """Reserve the least busy suitable workers for waiting suspects."""
         kept = {trial.job.id: session for session, trial in self._trials.items()}
         for job in sorted(self._waiting.values(), key=lambda job: not was_lost_before(job)):
             old = kept.get(job.id)
@@ -204,13 +206,14 @@ class Quarantine:
             if best is None or (old is not None and self._runs_at(best)):
                 continue
             if old is not None and self._runs_at(old):
-                self._release(old)  # an empty one has come meanwhile
+                self._release(old)  # An empty worker has become available.
                 self._keep(best, job)
             elif old is None:
                 self._keep(best, job)
 
     def _may_start(self, job: Job) -> bool:
-        """Limits are looked at by who takes a job out of its queue."""
+        """Return whether the suspect may start. A job under a limit must first have been taken from
+        its queue, which checks the limit."""
         lane, room = job.kind.lane, self._ready.room
         is_limited = room is not None and bool(room.limits(lane))
         has_keys = job.id in self._raft.state.tables.job_keys.jobs
@@ -246,7 +249,8 @@ class Quarantine:
         self._registry.follow_offer(session)
 
     def _begins(self, session: Session, trial: Trial) -> bool:
-        """Whether it begins now, as nothing else there could be what takes the worker down."""
+        """Start the trial if no other job on the worker could crash it. Return whether it
+        started."""
         state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms
         seen_ms = self._seen_ms(session)
         running = self._runs_at(session)
@@ -257,8 +261,8 @@ class Quarantine:
         others = (other for i in running if (other := state.tables.jobs.row(i)) is not None)
         if not is_settled or any(could_explain(other, seen_ms) for other in others):
             if now_ms < trial.since_ms + PATIENCE_MS:
-                self._look_at(trial.since_ms + PATIENCE_MS)
-            else:  # others go on for long: nobody waits for that
+                self._check_at(trial.since_ms + PATIENCE_MS)
+            else:  # The worker's other jobs take too long.
                 self._excuse_all()
             return False
         log.info("job %d has lost two workers: it begins alone at w%d", job.id, session.worker_id)
@@ -269,12 +273,12 @@ class Quarantine:
         return True
 
     def _seen_ms(self, session: Session) -> int:
-        """When the worker was alive for certain. Of what comes later somebody else may be to blame
-        who begins now."""
+        """Return the last time at which the worker was known to be alive."""
         return self._registry.last_seen_ms(session.worker_id) or 0
 
     def _is_harmless(self, session: Session, job: Job) -> bool:
-        """Whether its attempt ended like any other, or went on for longer than ever before."""
+        """Return whether the attempt ended without losing its worker, or has outlasted its earlier
+        ones."""
         if self._raft.state.tables.jobs.row(job.id) is job:
             seen_ms = self._seen_ms(session)
             return job.state == lifecycle.RUNNING and not could_explain(job, seen_ms)
@@ -284,7 +288,7 @@ class Quarantine:
 
     def _clear(self, job: Job) -> None:
         jobs = self._registry.outages.jobs
-        if len(self._harmless) > len(jobs):  # some were lost long ago
+        if len(self._harmless) > len(jobs):  # Some of these workers were lost long ago.
             self._harmless.clear()
         for worker_id in lost_workers(job) & jobs.keys():
             harmless = self._harmless.setdefault(worker_id, set())
@@ -294,7 +298,7 @@ class Quarantine:
                 self._excuse_all()
 
     def _excuse_all(self) -> None:
-        """Let suspects begin beside others."""
+        """Let all waiting suspects start together with other jobs."""
         self._excused = set(self._waiting)
         self._give_back()
 
@@ -307,15 +311,15 @@ class Quarantine:
         if self._raft.state.tables.jobs.row(job.id) is not job or job.id in self._waiting:
             return True
         now_ms = self._raft.now_ms
-        if job.state == lifecycle.READY and not trial.is_told:  # its assignment is on its way
-            self._look_at(now_ms + SIGN_MS)
+        if job.state == lifecycle.READY and not trial.is_decided:  # The assignment is in flight.
+            self._check_at(now_ms + SIGN_MS)
             return False
         if job.state != lifecycle.RUNNING or not could_explain(job, self._seen_ms(session)):
             return True
         if now_ms >= job.started_ms + TRIAL_MS_MAX:
             return True
-        self._look_at(max(job.started_ms + min(lasted_ms(job), TRIAL_MS_MAX), now_ms + SIGN_MS))
+        self._check_at(max(job.started_ms + min(lasted_ms(job), TRIAL_MS_MAX), now_ms + SIGN_MS))
         return False
 
-    def _look_at(self, at_ms: int) -> None:
+    def _check_at(self, at_ms: int) -> None:
         self.opens_ms = min(self.opens_ms or at_ms, at_ms)

@@ -1,7 +1,7 @@
-"""Gives up jobs whose release of the users' code has had no worker for too long.
+"""A leader duty that gives up on jobs whose application release has had no worker for too long.
 
-A leader duty. Who is there stays in memory, as every liveness: a new leader waits for the whole
-time again. Only jobs that ask for a release are looked at, and these by their kinds.
+The waiting time is kept only in memory, so a new leader starts it again. Only lanes of jobs that
+are pinned to a release are checked.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from cluster.machine.workers.offers import Places
 from cluster.machine.workers.placement import release_of, with_release
 from cluster.raft_state import RaftState
 
-LOOKS = 60  # in the time that a job may wait
+LOOKS = 60  # Checks per waiting period.
 LOOK_S_MIN = 0.25
 JOBS_AT_ONCE = 1_000
 
-Kind = tuple[str, str, str]  # queue, name and release
+Kind = tuple[str, str, str]  # (queue, task, release)
 
 
 class ReleaseWatch(Actor):
-    """`wait_s`: for so long a job waits for its release."""
+    """Expires jobs after their release has had no worker for `wait_s` seconds."""
 
     name = "releases"
 
@@ -48,26 +48,27 @@ class ReleaseWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._wait_s = wait_s
-        self._missing: dict[Kind, int] = {}  # since when nobody of that release is there
+        self._missing: dict[Kind, int] = {}  # Since when the release has had no worker.
 
     async def on_start(self) -> None:
         self._missing.clear()
-        self._look_later()
+        self._schedule_check()
 
-    def _look_later(self) -> None:
+    def _schedule_check(self) -> None:
         self._call_in(max(self._wait_s / LOOKS, LOOK_S_MIN), self.tell, "look")
 
     async def receive(self, message: Any) -> None:
         if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):
-            await self._look()
+            await self._check()
         else:
             self._missing.clear()
-        self._look_later()
+        self._schedule_check()
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         slices, before, now_ms = Slices(self._clock), self._missing, self._clock.monotonic_ms()
         self._missing = {}
-        for lane in list(self._ready.all_placed()):  # others change them meanwhile
+        # Copy, because lanes change while this loop yields.
+        for lane in list(self._ready.all_placed()):
             release = release_of(lane.wants)
             if not release or lane.is_empty:
                 continue
@@ -91,7 +92,7 @@ class ReleaseWatch(Actor):
             try:
                 result = await self._proposer.propose(ExpireOfRelease(release, job_ids, told))
             except (NotLeader, OutcomeUnknown, Overloaded):
-                return  # the next look finds them again
+                return  # The next check finds these jobs again.
             if not isinstance(result, PerJob) or 0 not in result.codes:
                 return
 
@@ -102,7 +103,8 @@ def _due_by(lane: KeyedLane, due_ms: int) -> Iterator[int]:
 
 
 def _first_of(line: Lane, due_ms: int) -> Iterator[int]:
-    """Those of each priority stand in the order in which they were due."""
+    """Yield the ids of ready jobs that were due by `due_ms`. Each priority is ordered by due
+    time."""
     for _, entries in line.levels:
         for entry in entries:
             row = entry if isinstance(entry, Job) else entry.block

@@ -1,7 +1,7 @@
-"""Jobs that no free worker can take now, by what they wait for.
+"""Parks lanes whose requirements no free worker meets.
 
-Whoever waits for a host that is away, or busy, costs nothing until that host has room. For a worker
-that may take more those are looked up that could go there, the most urgent first.
+A parked lane costs nothing until a suitable worker has capacity. The lanes that may fit that worker
+are then looked up, the most urgent first.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ if TYPE_CHECKING:
 
 Label = tuple[str, str]
 Resting = tuple[HeadKey, int, KeyedLane]
-SWEPT_MIN = 1_000  # fewer are not worth a look whether their jobs are gone
+SWEPT_MIN = 1_000  # With fewer parked lanes, sweeping out the empty ones is not worthwhile.
 NO_LABEL = ("", "")
 
 
 class RestingLanes:
-    """By queue and name, and by one label that their jobs require, if any."""
+    """Parked lanes, indexed by queue and task, and by one label that their jobs require."""
 
     def __init__(self) -> None:
         self._places: dict[KeyedLane, tuple[Label, Resting]] = {}
         self._lanes: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
-        self._numbers = count()  # lanes cannot be compared
+        self._numbers = count()  # Breaks ties, because lanes are not comparable.
         self._swept = SWEPT_MIN
 
     def __contains__(self, lane: object) -> bool:
@@ -66,7 +66,7 @@ class RestingLanes:
             del self._lanes[lane.key]
 
     def of(self, pool: Pool, labels: Mapping[str, str], after: Resting | None) -> Iterator[Resting]:
-        """Those that a worker of this pool with these labels may be right for, in order."""
+        """Yield the lanes after `after` that may fit a worker with this pool and these labels."""
         found: list[Any] = []
         for key, names in self._lanes.items():
             if pool.serves(*key):

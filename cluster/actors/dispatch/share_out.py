@@ -1,4 +1,4 @@
-"""One pass over all workers that can take something: who gets which of the jobs that wait."""
+"""Divides waiting jobs among the workers that have credit."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from cluster.actors.workers.session import Session
 from cluster.machine.jobs.storage.slices import SLICE_JOBS_MIN
 from cluster.machine.tables import Job
 
-TAKEN_AT_ONCE = 10_000  # jobs; others run before the next pass
-LIMITED_AT_ONCE = 1_000  # the same while limits are looked at for each of them
+TAKEN_AT_ONCE = 10_000  # Jobs per pass.
+LIMITED_AT_ONCE = 1_000  # Jobs per pass while limits must be checked for each.
 
 
-class _Turn:
-    """One pass over all workers that can take something of what waits. Each gets one share at
-    most."""
+class _Pass:
+    """One pass over the workers with credit. Each worker gets at most one share."""
 
     def __init__(
         self, capacity: Capacity, ready: ReadyQueues, shares_max: int, *, is_last: bool = False
@@ -33,7 +32,7 @@ class _Turn:
         else:
             kept = [(each, each.served(ready)) for each in capacity.pools(is_last=is_last)]
         self._pools = [(pool, served) for pool, served in kept if served.look()]
-        self._sharers: dict[AnyLane, int] = {}  # how many are still to be served from a lane
+        self._sharers: dict[AnyLane, int] = {}  # By lane, the workers that still get a share of it.
         self._served: list[tuple[Session, Pool]] = []
         self._taken = 0  # jobs
         self._shares_max = shares_max
@@ -42,7 +41,7 @@ class _Turn:
     def shares(self, jobs_max: int) -> list[Share]:
         if not self._pools:
             return []
-        heads = [  # most credit first; the place breaks ties
+        heads = [  # Most credit first. The pool's index breaks ties.
             (-first.credit, place)
             for place, (pool, _) in enumerate(self._pools)
             if (first := pool.first()) is not None
@@ -59,7 +58,7 @@ class _Turn:
                 pool, served = self._pools[place]
                 wanted = sum([taker.share for taker in takers])
                 jobs = served.take(wanted)
-                if len(jobs) < wanted:  # some may not start yet
+                if len(jobs) < wanted:  # Some jobs cannot start yet.
                     shares += _deal(_evenly(takers, len(jobs)), jobs)
                     continue
                 shares += _deal(takers, jobs)
@@ -71,11 +70,14 @@ class _Turn:
         return shares
 
     def _takers(self, place: int, below: int, jobs_max: int, takers_max: int) -> list[Taker]:
-        """The next workers of a pool that get something: those before whom nobody of another pool
-        comes, who has `below`. Where few lanes wait only one, as what is left of each of them is
-        known when it has taken."""
+        """Choose a pool's next workers, while their credit is at least `below`, the best of other
+        pools.
+
+        If a worker's share spans several lanes, stop after that worker, because each lane's
+        remainder is known only after it has taken its jobs.
+        """
         pool, served = self._pools[place]
-        many = len(served)  # lanes that have a job at least
+        many = len(served)  # Each of these lanes has at least one job.
         waits: list[tuple[AnyLane, int]] = []
         takers: list[Taker] = []
         while len(takers) < takers_max and self._taken < self._taken_max:
@@ -103,7 +105,7 @@ class _Turn:
         return takers
 
     def _share(self, lane: AnyLane, waits: int) -> int:
-        """Of so many jobs that wait in a lane, for the next worker that it is shared by."""
+        """Return the next worker's even share of the `waits` jobs in a lane."""
         free = self._sharers.get(lane)
         free = free or self._capacity.free_among(lane, is_last=self._is_last)
         self._sharers[lane] = free - 1
@@ -111,7 +113,7 @@ class _Turn:
 
 
 def _deal(takers: list[Taker], jobs: Sequence[Job]) -> Iterator[Share]:
-    """To each its share, from the first on."""
+    """Split `jobs` among the workers in order, and deduct their credit."""
     at = 0
     if len(jobs) < SLICE_JOBS_MIN * len(takers):
         jobs = [*jobs]
@@ -124,7 +126,7 @@ def _deal(takers: list[Taker], jobs: Sequence[Job]) -> Iterator[Share]:
 
 
 def _evenly(takers: list[Taker], count: int) -> list[Taker]:
-    """The same workers with `count` jobs in all, nobody with many more than others."""
+    """Reduce the workers' shares to `count` jobs in total, as evenly as possible."""
     found: list[Taker] = []
     for place, (session, share) in enumerate(sorted(takers, key=attrgetter("share"))):
         found.append(Taker(session, min(share, -(-count // (len(takers) - place)))))
@@ -135,11 +137,11 @@ def _evenly(takers: list[Taker], count: int) -> list[Taker]:
 def share_out(
     capacity: Capacity, ready: ReadyQueues, jobs_max: int, shares_max: int
 ) -> list[Share]:
-    """One pass: whoever can take most is served first, with its share of each lane; a share has
-    `jobs_max` jobs at most. Nothing waits for anybody who can take it when no share comes back."""
-    shares = _Turn(capacity, ready, shares_max).shares(jobs_max)
+    """Run one pass, and serve the workers with the most credit first. A share has at most
+    `jobs_max` jobs. An empty result means that no worker can take any waiting job."""
+    shares = _Pass(capacity, ready, shares_max).shares(jobs_max)
     if not shares and capacity.has_last:
-        shares = _Turn(capacity, ready, shares_max, is_last=True).shares(jobs_max)
+        shares = _Pass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
     if shares and capacity.is_mixed:
         capacity.stakes.look()
         dealt = ChangeOfPlaces(capacity, ready.sticky).deal(shares)

@@ -1,1 +1,6 @@
-"""Finished jobs on their way into this node's history, and from the other nodes."""
+"""Keeps this node's history of finished jobs complete.
+
+The history is not replicated through the log. `Archivist` writes the jobs that finish in entries
+that this node applies. `Fetcher` fills gaps from other members. `Holders` checks that removing a
+member loses no history.
+"""

@@ -1,11 +1,11 @@
-"""Writes finished jobs to this node's own history, on every node, leader or not.
+"""Writes finished jobs to the local history. Runs on every node.
 
-Only hands them over as they are; the history's own thread does the rest. The log may be truncated
-only behind what the history vouches for, so nothing finished is ever in neither place. When a
-snapshot has taken the place of entries that were never applied here, the history is told so.
+The history's own thread does the encoding and writing. The log is truncated only up to the entry
+that the history has flushed, so a finished job is always in one of the two. If a snapshot replaces
+entries that this node never applied, the history records a gap.
 
-What deleted tenants left there is taken out. The audit trail names them, also to a node that was
-away or ended meanwhile.
+The archivist also erases the history of deleted tenants. It finds them in the audit trail, so this
+works even if the node was down during the deletion.
 """
 
 from __future__ import annotations
@@ -23,31 +23,33 @@ from cluster.machine.schedules.chronicle import LAUNCHES
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
-CREWS_S = 60.0  # a moment for all workers that come or go together
+CREWS_S = 60.0  # Worker changes within this time are recorded as one sample.
 
 
 class Archivist:
-    """Feeds the history from effects."""
+    """Passes finished jobs and schedule events from effects to the history."""
 
     def __init__(self, raft: RaftState, history: History) -> None:
         self._raft = raft
         self._history = history
-        self._restored_ms: int | None = None  # the time in a snapshot that nothing followed yet
-        self._audited = 0  # the last change of which is known whether it deleted a tenant
-        self._counts_workers = False  # soon
+        # The time of a restored snapshot, until the history knows of it.
+        self._restored_ms: int | None = None
+        self._audited = 0  # The last audit entry that was checked for a tenant deletion.
+        self._counts_workers = False  # Whether a count is scheduled.
         self._erasing: set[asyncio.Task[None]] = set()
         raft.on_effects(self._on_effects)
         raft.on_restored(self._on_restored)
         raft.before_truncation(self._before_truncation)
 
     def settle(self) -> None:
-        """Tells the history where the log goes on behind a snapshot, once that is known."""
+        """Tell the history at which index the log continues after a snapshot, once that is
+        known."""
         if self._restored_ms is not None and self._raft.applied_index:
             self._skip_to(self._raft.applied_index)
 
     def _on_restored(self, state: State) -> None:
         self._restored_ms = state.now_ms
-        # The state is in place before consensus says which entry it is of.
+        # The state is restored before consensus sets the snapshot's index.
         asyncio.get_running_loop().call_soon(self.settle)
 
     def _skip_to(self, index: int) -> None:
@@ -57,7 +59,7 @@ class Archivist:
         self._erase_tenants(index)
 
     def _erase_tenants(self, index: int) -> None:
-        """Those that were deleted since the last look."""
+        """Erase the history of tenants that were deleted since the last check."""
         audit = views.audit(self._raft.state)
         for entry in audit.after(self._audited):
             if tenant := entry.deleted_tenant:
@@ -68,7 +70,7 @@ class Archivist:
         self._audited = next((entry.number for entry in audit.newest(0, 1)), 0)
 
     async def _erase(self, index: int, tenant: str, until_ms: int) -> None:
-        with suppress(HistoryError):  # it is closed, or cannot be written: the next start does it
+        with suppress(HistoryError):  # The history is closed or unwritable. The next start retries.
             await self._history.erase(index, tenant, until_ms)
 
     async def _before_truncation(self, index: int) -> None:
@@ -77,8 +79,9 @@ class Archivist:
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._restored_ms is not None:
-            self._skip_to(index - 1)  # what lies between is not the machine's
-        if effects.functions_ended:  # first, as the jobs have them written
+            # Any entries since the snapshot were not for the state machine.
+            self._skip_to(index - 1)
+        if effects.functions_ended:  # Add these first, because they are written with their jobs.
             self._history.functions.add(effects.functions_ended, self._raft.state.now_ms)
         for at, finished in rows_of_entry(effects, index):
             self._history.add(at, finished)
@@ -86,11 +89,11 @@ class Archivist:
             self._record_events(effects.schedule_events, index)
         if effects.workers_changed or effects.workers_left:
             self.count_workers_soon()
-        if effects.limits_changed:  # that of a tenant is, when it is deleted
+        if effects.limits_changed:  # Deleting a tenant also changes its limit.
             self._erase_tenants(index)
 
     def count_workers_soon(self) -> None:
-        """Others come or go with them."""
+        """Schedule a count of the workers. The delay groups workers that join or leave together."""
         if not self._counts_workers:
             self._counts_workers = True
             asyncio.get_running_loop().call_later(CREWS_S, self._count_workers)
@@ -100,14 +103,14 @@ class Archivist:
         state = self._raft.state
         self._history.crews.add(state.now_ms, state.tables.workers.force.by_queues())
 
-    def _record_events(self, told: list[tuple[str, ScheduleEvent]], index: int) -> None:
-        """What befell schedules; their launches are known from the jobs themselves."""
+    def _record_events(self, reported: list[tuple[str, ScheduleEvent]], index: int) -> None:
+        """Record schedule events. Launches are skipped, because the jobs themselves record them."""
         events = [
             PastEvent(
                 index << SEQ_BITS | place, schedule_id, event.at_ms, event.kind, event.nominal_ms,
                 event.last_ms, event.count, event.reason, event.job_id,
             )
-            for place, (schedule_id, event) in enumerate(told)
+            for place, (schedule_id, event) in enumerate(reported)
             if event.kind not in LAUNCHES
         ]  # fmt: skip
         if events:

@@ -1,9 +1,10 @@
-"""Brings what this node's history lacks from the other members, slowly.
+"""Fills gaps in this node's history from the other members, at a limited rate.
 
-Runs on every node and sleeps while nothing lacks. A piece is asked of one member at a time, checked
-and written before the next one; a member that dies, lacks the piece itself or sends a damaged one
-is left for the next. What is written is recorded with it, so that a restart or another member goes
-on where this one stopped. A stretch that nobody has is told of once, and asked for now and then.
+The fetcher runs on every node and sleeps while the history is complete. It requests one chunk
+("piece") at a time, and verifies and writes it before the next. If a member fails, lacks the chunk
+or sends damaged data, the fetcher tries the next member. Progress is stored with each chunk, so
+fetching resumes after a restart. A range that no member has is logged once and retried
+periodically.
 """
 
 from __future__ import annotations
@@ -29,24 +30,24 @@ log = logging.getLogger("quorate.fetcher")
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 60.0
 BUSY_S = 1.0
 ASK_S = 15.0
-ROW_BYTES = 100  # a row costs at least as much as this many bytes, whatever it shrank to
-BUSY_MAX = 120  # answers in a row that say so, then another member is asked
-DAMAGED_MAX = 3  # pieces in a row, then another member is asked
+ROW_BYTES = 100  # For rate limiting, a row counts as at least this size, even if compressed.
+BUSY_MAX = 120  # After this many "busy" responses in a row, try another member.
+DAMAGED_MAX = 3  # After this many damaged chunks in a row, try another member.
 
 Activity = Literal["complete", "waiting", "fetching", "unavailable"]
-Where = tuple[LogPlace, int]  # from a place in the log up to an entry
+Where = tuple[LogPlace, int]  # A range: its start position and its last log index.
 
 
 class AskError(Exception):
-    """A member did not give what it was asked for."""
+    """A request to another member failed."""
 
 
 class AskLaterError(AskError):
-    """It will give it, but not now."""
+    """The other member is busy. Retry later."""
 
 
 class Held(Struct):
-    """What a member says of its own history: `gaps` as (first, last) entries."""
+    """The part of the history that a member holds. `gaps` are (first, last) log indexes."""
 
     cluster_id: str
     complete_to: int
@@ -54,14 +55,15 @@ class Held(Struct):
 
 
 class Known(NamedTuple):
-    """What a member said it lacked, and who else belonged to the cluster then."""
+    """The gaps that a member last reported, and the cluster's members at that time."""
 
     gaps: list[tuple[int, int]]
     members: frozenset[str]
 
 
 class Source(Protocol):
-    """How other members are asked. Every method may raise AskError; the caller sets deadlines."""
+    """The client for requests to other members. Methods may raise AskError, and the caller sets the
+    timeouts."""
 
     async def held(self, base_url: str) -> Held: ...
 
@@ -70,11 +72,11 @@ class Source(Protocol):
     ) -> bytes: ...
 
     async def close(self) -> None:
-        """Until it is asked again."""
+        """Close the connections. The next request reopens them."""
 
 
 class Fetcher(Actor):
-    """`bytes_per_second` 0: nothing is fetched."""
+    """The actor that fetches missing history. `bytes_per_second=0` disables fetching."""
 
     name = "fetcher"
 
@@ -94,7 +96,7 @@ class Fetcher(Actor):
         self._bytes_per_second = bytes_per_second
         self._retry_s = RETRY_FIRST_S
         self._not_before_s = 0.0
-        self._told_unavailable = False
+        self._logged_unavailable = False
         self._known: dict[str, Known] = {}
         self.activity: Activity = "complete" if history.is_complete else "waiting"
         self.source_id = ""  # the member that is being asked
@@ -103,7 +105,7 @@ class Fetcher(Actor):
         history.on_gap(self.wake)
 
     def gauges(self) -> dict[str, float]:
-        """For `/metrics`."""
+        """Return the fetcher's counters for `/metrics`."""
         return {f"history_{name}": float(count) for name, count in self.counts.items()}
 
     @property
@@ -111,11 +113,11 @@ class Fetcher(Actor):
         return self._raft.consensus.cluster_id
 
     def seal(self) -> Seal:
-        """What pieces of this cluster's history are sealed with, here and by those who give."""
+        """Return the seal with which both sender and receiver protect this cluster's chunks."""
         return Seal(self.cluster_id, self._secret)
 
     async def held_by(self, peer: PeerStatus) -> Held:
-        """What another member has. Raises AskError; the caller sets the deadline."""
+        """Ask a member which history it holds. Raises AskError. The caller sets the timeout."""
         if not (peer.connected and "http" in peer.meta):
             raise AskError("it cannot be reached")
         held = await self._source.held(api_url(peer.meta))
@@ -125,8 +127,11 @@ class Fetcher(Actor):
         return held
 
     def known_to_lack(self, member_id: str) -> list[tuple[int, int]]:
-        """What a member lacked when it last answered, as far as that still counts: what it has
-        fetched since came from one that is here to be asked, unless one has left."""
+        """Return the gaps that a member last reported, or none if any member has left since.
+
+        While no member has left, anything that it fetched later is still available from its
+        source.
+        """
         known = self._known.get(member_id)
         return known.gaps if known is not None and known.members <= self._members() else []
 
@@ -134,24 +139,25 @@ class Fetcher(Actor):
         return frozenset(peer.id for peer in self._raft.consensus.peers())
 
     def warnings(self) -> list[str]:
-        """For people, while something lacks."""
+        """Return a warning while the history has gaps."""
         entries = total_entries(self._history.lacks)
         if not entries:
             return []
         how = {
             "fetching": f"they are being fetched from {self.source_id or 'the other members'}",
-            "unavailable": "no member that answers has them",
+            "unavailable": "no reachable member has them",
         }.get(self.activity, "they wait to be fetched from the other members")
         if not self._bytes_per_second:
             how = "history_fetch_mb_per_second is 0, so they are not fetched"
         elif self.last_error and self.activity != "fetching":
-            how += f" (the last try: {self.last_error})"
+            how += f" (the last attempt failed: {self.last_error})"
         return [f"this node's history lacks the jobs that {entries} log entries finished; {how}"]
 
     # -- life ------------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
-        # From now on the file says how far it is complete, so that others may ask for it.
+        # Flush, so that the file records how far it is complete and other members can fetch from
+        # it.
         with contextlib.suppress(HistoryError):
             await self._history.flushed(self._raft.applied_index)
         self.wake()
@@ -161,7 +167,7 @@ class Fetcher(Actor):
         await self._source.close()
 
     def wake(self) -> None:
-        """Look at what lacks now."""
+        """Check for gaps now."""
         self.tell("look")
 
     async def receive(self, message: Any) -> None:
@@ -175,20 +181,20 @@ class Fetcher(Actor):
             self.activity = "waiting"
         if not self._bytes_per_second:
             return
-        # What is new comes first: a node that catches up has no time for the past.
+        # A node catches up with the log before it fetches old history.
         progress = not self._raft.caught_up or await self._round()
         if self._history.lacks:
             self._retry_s = RETRY_FIRST_S if progress else min(2 * self._retry_s, RETRY_MAX_S)
             self._call_in(self._retry_s, self.wake)
             return
-        self.activity, self._retry_s, self._told_unavailable = "complete", RETRY_FIRST_S, False
+        self.activity, self._retry_s, self._logged_unavailable = "complete", RETRY_FIRST_S, False
         self.last_error = ""
         log.info("the history is complete: %s", self._fetched_text())
 
     # -- a round ---------------------------------------------------------------------------------
 
     async def _round(self) -> bool:
-        """Asks every member once, those that do not lead first; True if anything was fetched."""
+        """Ask every member once, followers first. Return True if anything was fetched."""
         peers = sorted(self._raft.consensus.peers(), key=self._leads)
         fetched = answered = 0
         for peer in peers:
@@ -196,7 +202,7 @@ class Fetcher(Actor):
                 continue
             self.source_id = peer.id
             try:
-                fetched += await self._from(peer)
+                fetched += await self._fetch_from(peer)
                 answered += 1
             except (AskError, HistoryError, TimeoutError) as error:
                 self.counts["sources_failed"] += 1
@@ -209,27 +215,27 @@ class Fetcher(Actor):
         self.activity = "waiting"
         if answered == len(peers) and self._history.lacks:
             self.activity = "unavailable"
-            self._tell_unavailable()
+            self._log_unavailable()
         return bool(fetched)
 
     def _leads(self, peer: PeerStatus) -> bool:
         return peer.id == self._raft.leader_id
 
-    async def _from(self, peer: PeerStatus) -> int:
-        """All that one member has of what lacks; the number of pieces."""
+    async def _fetch_from(self, peer: PeerStatus) -> int:
+        """Fetch all missing history that one member holds. Return the number of chunks."""
         async with asyncio.timeout(ASK_S):
             held = await self.held_by(peer)
         base_url, pieces = api_url(peer.meta), 0
         for start, last_index in self._wanted(held):
-            pieces += await self._stretch(base_url, start, last_index)
+            pieces += await self._fetch_range(base_url, start, last_index)
         return pieces
 
     def _wanted(self, held: Held) -> Sequence[Where]:
         stretches = list(between(held.complete_to, held.gaps))
         return [where for gap in self._history.lacks for where in within(gap, stretches)]
 
-    async def _stretch(self, base_url: str, start: LogPlace, last_index: int) -> int:
-        """Piece after piece of what one member holds without a gap."""
+    async def _fetch_range(self, base_url: str, start: LogPlace, last_index: int) -> int:
+        """Fetch one contiguous range chunk by chunk. Return the number of chunks."""
         pieces = damaged = busy = 0
         since_ms = self._history.kept_since_ms()
         self.activity = "fetching"
@@ -260,7 +266,7 @@ class Fetcher(Actor):
     # -- pace ------------------------------------------------------------------------------------
 
     async def _pause(self) -> None:
-        """Until what was fetched is paid for."""
+        """Wait until the rate limit allows the next request."""
         wait_s = self._not_before_s - asyncio.get_running_loop().time()
         if wait_s > 0:
             await asyncio.sleep(wait_s)
@@ -275,10 +281,10 @@ class Fetcher(Actor):
         counts = self._history.exchange.counts
         return f"{counts['rows_fetched']} jobs in {counts['bytes_fetched']} bytes were fetched"
 
-    def _tell_unavailable(self) -> None:
-        if self._told_unavailable:
+    def _log_unavailable(self) -> None:
+        if self._logged_unavailable:
             return
-        self._told_unavailable = True
+        self._logged_unavailable = True
         stretches = ", ".join(
             f"{gap.first_index} to {gap.last_index}" for gap in self._history.lacks
         )

@@ -1,8 +1,7 @@
-"""Who has the finished jobs that a member would take along when it is removed.
+"""Checks whether removing a member would lose finished jobs from the history.
 
-Nothing of the history is replicated by the log: a node that was added fetches it from the others,
-and that takes a while. So before a member leaves, what it holds must be held by those who stay,
-together.
+The log does not replicate the history. A new node fetches it from the others, which takes time. So
+before a member leaves, the remaining members together must hold everything that it holds.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ Stretches = list[tuple[int, int]]
 
 
 class Risk(NamedTuple):
-    """What would be lost with a member: the finished jobs of these log entries (first, last).
-    `answers`: it can be asked for them, so that waiting helps."""
+    """The ranges of log entries (first, last) whose finished jobs would be lost with a member.
+    `answers` is True if the member is reachable, so that the others can still fetch them."""
 
     stretches: Stretches
     answers: bool
@@ -37,29 +36,30 @@ class Risk(NamedTuple):
     def __str__(self) -> str:
         shown = ", ".join(f"{first} to {last}" for first, last in self.stretches[:SHOWN_MAX])
         more = len(self.stretches) - SHOWN_MAX
-        return f"log entries {shown}" + (f" and {more} more stretches" if more > 0 else "")
+        return f"log entries {shown}" + (f" and {more} more ranges" if more > 0 else "")
 
 
 class Holders:
-    """Asked on the leader, which is one of those who stay or the one that goes."""
+    """Compares the histories of all members. Runs on the leader, which may itself be leaving."""
 
     def __init__(self, raft: RaftState, history: History, fetcher: Fetcher) -> None:
         self._raft = raft
         self._history = history
         self._fetcher = fetcher
-        # Two members may each count on the other: whoever removes one holds this meanwhile.
+        # Held while a member is removed. Otherwise two leaving members could each rely on the
+        # other.
         self.lock = asyncio.Lock()
 
     async def risk_without(self, member_id: str) -> Risk | None:
-        """None when nothing is lost with this member, as far as is known. Of one that does not
-        answer, and never said what it lacks, the worst is assumed."""
+        """Return the history that removing this member would lose, or None. An unreachable member
+        that never reported its gaps is assumed to hold everything."""
         raft, index = self._raft, self._raft.applied_index
         peers = {peer.id: peer for peer in raft.consensus.peers()}
         leaving = peers.pop(member_id, None)
         if leaving is None and member_id != raft.node_id:
-            return None  # it is no member
+            return None  # Not a member.
         if leaving is not None and leaving.standing == "joining":
-            return None  # nothing is fetched before a node has caught up
+            return None  # A joining node has not fetched any history yet.
         own = await self._own(index)
         left: Stretches = [(1, index)]
         if leaving is not None:

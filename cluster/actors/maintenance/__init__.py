@@ -1,4 +1,8 @@
-"""What has to be seen to now and then: backups, dead letters, feature levels."""
+"""Background housekeeping: automatic backups, dead letter pruning and feature level upgrades.
+
+The package also holds diagnostics that change no state: divergence checks, warnings about a missing
+leader, and the log stream for `quorate rehearse`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ if TYPE_CHECKING:
 def backup_scheduler_of(
     raft: RaftState, source: Source, settings: Settings, clock: Clock
 ) -> BackupScheduler | None:
-    """None where there is no folder for backups."""
+    """Return the backup scheduler, or None if no backup folder is configured."""
     if settings.backup_folder is None:
         return None
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler, Habits

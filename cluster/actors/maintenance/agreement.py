@@ -1,9 +1,8 @@
-"""Whether the members have booked the same: each entry of the log must leave the same digest
-everywhere.
+"""Detects divergence between nodes: each log entry must produce the same digest on every node.
 
-A node remembers the digests behind some entries, tells the latest with its clock, and compares what
-others tell. One that differs is a fault of the product or of its machine, and shows nowhere else
-before it leads.
+A node remembers the digests after some entries, and exchanges the latest with its clock readings. A
+difference means a bug or a hardware fault, which would otherwise stay hidden until that node
+becomes the leader.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.agreement")
 
 MARK_EVERY = 64  # entries
-TOLD = 16  # so many of the latest marks
-KEPT = 1_024  # others may be ahead, and are asked every few seconds
+TOLD = 16  # The number of latest digests that are sent to other members.
+KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
 
 
 class Agreement:
@@ -38,12 +37,12 @@ class Agreement:
                 self._marks.popitem(last=False)
 
     def latest(self) -> dict[str, int]:
-        """The last digests of this node by the index of their entry, for other members that ask."""
+        """Return this node's latest digests by log index, for other members to compare."""
         latest = list(self._marks.items())[-TOLD:]
         return {str(index): digest for index, digest in latest}
 
     def compare(self, member: str, marks: Mapping[str, int]) -> None:
-        """What another member told of itself. Says nothing if no mark is known to both."""
+        """Compare another member's digests with this node's. Only indexes known to both count."""
         own = {index: self._marks.get(int(index)) for index in marks if index.isdecimal()}
         known = [index for index, digest in own.items() if digest is not None]
         wrong = [int(index) for index in known if own[index] != marks[index]]
@@ -51,24 +50,25 @@ class Agreement:
             self._differing[member] = min(wrong)
             log.error("%s", self.warnings()[0])
         elif known and not wrong and self._differing.pop(member, None) is not None:
-            log.warning("%s has booked the same as this node again", member)
+            log.warning("the state of %s matches this node's state again", member)
 
     def keep(self, members: Iterable[str]) -> None:
-        """Only these are left."""
+        """Forget all nodes that are not in `members`."""
         for gone in self._differing.keys() - set(members):
             del self._differing[gone]
 
     def warnings(self) -> list[str]:
-        """What an operator should know, one sentence each."""
+        """Return a warning while any member's state differs from this node's."""
         if not self._differing:
             return []
         return [
-            f"this node has booked other things than {', '.join(sorted(self._differing))}, since "
-            f"log entry {min(self._differing.values())} at the latest: rebuild the node that "
-            "differs from most (runbook: nodes that differ)"
+            "the state of this node differs from that of "
+            f"{', '.join(sorted(self._differing))}, since log entry "
+            f"{min(self._differing.values())} at the latest: rebuild the node that "
+            "differs from the majority (runbook: nodes that differ)"
         ]
 
     @property
     def differing(self) -> int:
-        """How many members do."""
+        """The number of members whose state differs from this node's."""
         return len(self._differing)

@@ -1,8 +1,8 @@
-"""Whether the backups in a place are this cluster's own: see `cluster.backup.ownership`.
+"""Checks that a backup destination belongs to this cluster. See `cluster.backup.ownership`.
 
-What is found there is compared with what this node has applied, and a node may be behind. So before
-a place is refused the node learns, as for a linearizable read, all that was committed when it
-looked; a backup folder that then still knows more is another cluster's.
+The destination's contents are compared with the entries that this node has applied, but the node
+may be lagging. So before it refuses a destination, it catches up as for a linearizable read.
+Backups that are still ahead of it then belong to another cluster.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ class _Found(NamedTuple):
 
 
 class Claim:
-    """One place. Nothing may be written or removed there unless `look` has just said yes.
+    """This cluster's claim on one backup destination. Write or delete there only right after `look`
+    has returned True.
 
-    `refusal` says why it is another cluster's, "" if it is not, or nobody knows so far. A place
-    stays refused until it is empty or has another mark: to outgrow what lies there does not help.
+    `refusal` explains why the destination belongs to another cluster, and is otherwise empty. A
+    destination stays refused until it is emptied or its owner mark changes, even if this cluster's
+    log grows past its backups.
     """
 
     def __init__(self, raft: RaftState) -> None:
@@ -36,7 +38,8 @@ class Claim:
         self.refusal = ""
 
     async def look(self, place: MarkedFolder) -> bool:
-        """Marks a place that has no mark, or an old one. Raises what the place raises."""
+        """Return whether the destination is this cluster's. If so, update its owner mark where
+        needed. Errors from the destination propagate."""
         found = await apart(lambda: self._find(place))
         if not await self._decide(found):
             self._is_ours = False
@@ -56,7 +59,7 @@ class Claim:
 
     async def _decide(self, found: _Found) -> bool:
         if not self._own().folders:
-            return False  # a cluster that has just begun does not know its members' folders yet
+            return False  # A new cluster does not know its members' data folders yet.
         if self._refused is not None and found.reach and found.mark == self._refused.mark:
             return False
         if not self._why_not(found):
@@ -64,7 +67,7 @@ class Claim:
         try:
             await self._raft.read_index(CATCH_UP_MS)
         except ReadError:
-            return False  # nothing is known so far
+            return False  # Undecided for now.
         why_not = self._why_not(found)
         if why_not:
             self._refused, self.refusal = found, why_not

@@ -1,4 +1,4 @@
-"""Looks at the places for backups before a node starts, while somebody is there to correct them."""
+"""Checks the backup destinations at startup, when an operator is present to fix them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from cluster.settings import Settings
 
 log = logging.getLogger("quorate.keeper")
 
-ANSWER_S = 10.0  # for a mount or a store that has just been configured
+ANSWER_S = 10.0  # The timeout for a newly configured mount or store.
 
 
 async def require_places(settings: Settings) -> None:
-    """BackupError when backups cannot be written where new settings want them: to a
-    folder, or into a bucket that does not exist. Whether a store answers at all is the backup
-    scheduler's business: one that is down costs copies, not a node; and so is everything under
-    settings that this node has run with before (see `cluster.backup.places`)."""
+    """Raise BackupError if a newly configured backup folder is unwritable or its bucket is missing.
+
+    An unreachable store causes only a warning. Destinations that this node has used before are not
+    checked (see `cluster.backup.places`). The backup scheduler reports their problems.
+    """
     folder, store = settings.backup_folder, settings.backup_store
     before = noted(settings.data)
     is_first = before is None and not (settings.data / IDENTITY_FILE).exists()
@@ -34,8 +35,8 @@ async def require_places(settings: Settings) -> None:
             await apart(lambda: require_folder(folder))
     except TimeoutError:
         raise BackupError(
-            f"backup_folder: {folder} did not answer within {ANSWER_S:.0f} s: see to the mount "
-            "that it is on"
+            f"backup_folder: {folder} did not answer within {ANSWER_S:.0f} s: check the "
+            "mount that it is on"
         ) from None
     except BackupError as error:
         raise BackupError(f"backup_folder: {error}") from error
@@ -46,5 +47,5 @@ async def require_places(settings: Settings) -> None:
             await apart(lambda: require_place(store))
     except BackupError as error:
         raise BackupError(f"backup_store: {error}") from error
-    except Exception as error:  # of whatever library stands behind the address
+    except Exception as error:  # Each storage library raises its own exceptions.
         log.warning("backup_store does not answer yet: %s", reason(error))

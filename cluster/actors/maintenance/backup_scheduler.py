@@ -1,9 +1,9 @@
-"""Backups by themselves: the leader writes whole ones now and then, every node keeps its log.
+"""Automatic backups: the leader writes full backups periodically, and every node archives its log.
 
-Nothing here holds up the log or its shortening: a folder that cannot be written costs backups, not
-work. It is told in the log file, in `/metrics` and as a warning of the node, and a whole backup
-closes the gap as soon as one can be written. Whatever touches the folder may hang with its mount,
-so it runs `apart`. What a cluster of the same name has left, whose data is lost, is not touched.
+Backups never block the log or its compaction. Failures are reported in the log file, in `/metrics`
+and as node warnings, and the next full backup closes any gap. A mount may hang, so all folder
+access runs in daemon threads (`apart`). Backups of an earlier cluster with the same name are never
+touched.
 """
 
 from __future__ import annotations
@@ -40,25 +40,25 @@ log = logging.getLogger("quorate.keeper")
 FLUSH_S = 1.0
 LOOK_S = 2.0
 RETRY_S = 60.0
-STOP_S = 3.0  # for the last of the log
-SILENT_S = 30.0  # a folder that has not answered for so long hangs
-SENDING_S = 3_600.0  # what is sent in one go to a store should be there by then
-WAITING_BYTES_MAX = 64 << 20  # of log, while it cannot be written
+STOP_S = 3.0  # The time allowed at shutdown for archiving the remaining entries.
+SILENT_S = 30.0  # A folder that has not responded for this long counts as hung.
+SENDING_S = 3_600.0  # An upload to the store that takes longer counts as late.
+WAITING_BYTES_MAX = 64 << 20  # Log entries buffered while the folder is unwritable.
 
 Entry = tuple[int, int, bytes]
 
 
 @dataclass(frozen=True)
 class Habits:
-    """The settings of backups: where they go, how often, how many stay. `keeps_log`: whether the
-    log behind them is kept, too."""
+    """The backup settings: destination, interval and retention. `keeps_log` enables log
+    archiving."""
 
     folder: Path
     every_s: float
     keep: int
     with_history: bool
     keeps_log: bool
-    store: str = ""  # address of a second place for all of it
+    store: str = ""  # The address of a second destination, which gets a copy of everything.
     store_every_s: float = 60.0
 
     @classmethod
@@ -70,7 +70,8 @@ class Habits:
 
 
 class BackupScheduler(Actor):
-    """One per node; what only the leader does is looked at each time."""
+    """The actor that writes backups. It runs on every node, and checks for leadership on each
+    turn."""
 
     name = "keeper"
 
@@ -85,20 +86,21 @@ class BackupScheduler(Actor):
         self._place: BackupFolder | None = None
         self._log: KeptLog | None = None
         self._copies: Copies | None = None
-        self._is_connected = False  # to the store
+        self._is_connected = False  # Whether the connection to the store is usable.
         self._sending: asyncio.Task[None] | None = None
-        self._sending_ms = 0  # since when
+        self._sending_ms = 0  # When the current upload began.
         self._troubles = Troubles(clock.monotonic_ms, lambda why: log.error("%s", why))
         self._began_ms = clock.monotonic_ms()
-        self._moved_ms = self._began_ms  # when the folder did not hang last
-        self._has_looked = False  # for whole backups, or tried to
-        self._has_kept = False  # before that entries are replayed that an earlier life has kept
-        self._gap_at = 0  # the last entry that was left out of the kept log
-        self._digest_before = raft.state.digest  # the first entry
+        self._moved_ms = self._began_ms  # When the folder last responded.
+        self._has_looked = False  # Whether listing the full backups was attempted.
+        # Until set, entries may be replays that an earlier process archived.
+        self._has_kept = False
+        self._gap_at = 0  # The last entry that is missing from the archived log.
+        self._digest_before = raft.state.digest  # The digest before the first buffered entry.
         self._look_at = self._send_at = self._not_before = self._follow_at = 0.0
         self._claims = {"folder": Claim(raft), "store": Claim(raft)}
-        self._is_ours = False  # the folder is that of this cluster
-        self._asked_at = 0.0  # first, whether the store has whole backups
+        self._is_ours = False  # Whether the folder belongs to this cluster.
+        self._asked_at = 0.0  # When the store was first contacted.
         self.counts = dict.fromkeys(
             (
                 "backups_written",
@@ -116,7 +118,8 @@ class BackupScheduler(Actor):
             raft.on_restored(self._begin_behind)
 
     def _begin_behind(self, state: State) -> None:
-        """A snapshot stands for entries that are not noted here."""
+        """Take the starting digest from a restored snapshot, if no entry was buffered or archived
+        yet."""
         if not self._entries and not self._has_kept:
             self._digest_before = state.digest
 
@@ -129,7 +132,7 @@ class BackupScheduler(Actor):
             self._gap_at = index if self._has_kept else 0
 
     def gauges(self) -> dict[str, float]:
-        """For `/metrics`."""
+        """Return the backup gauges for `/metrics`."""
         return {
             **{f"keeper_{name}": float(count) for name, count in self.counts.items()},
             "keeper_newest_backup_index": self.newest_index,
@@ -141,8 +144,8 @@ class BackupScheduler(Actor):
         }
 
     def _age_s(self) -> float:
-        """The age of the newest whole backup, wherever it is. Where there is none, for how long
-        this node has been looking for one; -1 before it has looked."""
+        """Return the age of the newest full backup in any destination. If there is none, return the
+        time since this node started, or -1 before the first check."""
         if self.newest_ms:  # another node's clock may be ahead
             return max(0, self._clock.now_ms() - self.newest_ms) / 1000
         return self._since_s(self._began_ms) if self._has_looked else -1.0
@@ -151,24 +154,24 @@ class BackupScheduler(Actor):
         return (self._clock.monotonic_ms() - moment_ms) / 1000
 
     def _failing_s(self) -> float:
-        """For how long anything about backups has not been as the settings want it."""
+        """Return how long the longest-lasting backup problem has existed."""
         return max(self._troubles.longest_s(), *(late_s for late_s, _ in self._lateness()))
 
     def warnings(self) -> list[str]:
-        """What an operator should know, one sentence each."""
+        """Return the current warnings for operators."""
         late = [sentence for late_s, sentence in self._lateness() if late_s > 0]
-        return self._troubles.sentences() or late  # which is then no news
+        return self._troubles.sentences() or late  # An error already explains the lateness.
 
     def _lateness(self) -> list[tuple[float, str]]:
-        """What fails without an error: by how many seconds each thing is late, and what to say."""
+        """Return (seconds late, warning) for each activity that can stall without an error."""
         habits, age_s = self._habits, self._age_s()
         silent_s = self._since_s(self._moved_ms)
         sending_s = self._since_s(self._sending_ms) if self._is_sending() else 0.0
         return [
             (
                 silent_s if silent_s > SILENT_S else 0.0,
-                f"{habits.folder} has not answered for {silent_s:.0f} s, and backups stand still: "
-                "see to the mount that it is on",
+                f"{habits.folder} has not answered for {silent_s:.0f} s, so no backups "
+                "are being written: check the mount that it is on",
             ),
             (
                 max(0.0, age_s - 2 * (habits.every_s + RETRY_S)),
@@ -177,8 +180,8 @@ class BackupScheduler(Actor):
             ),
             (
                 max(0.0, sending_s - max(SENDING_S, 2 * habits.store_every_s)),
-                f"{without_credentials(habits.store)} has been sent to for {sending_s:.0f} s "
-                "without an end: see whether the store answers",
+                f"an upload to {without_credentials(habits.store)} has been running for "
+                f"{sending_s:.0f} s without finishing: check whether the store responds",
             ),
         ]
 
@@ -188,13 +191,13 @@ class BackupScheduler(Actor):
         self.tell("go")
 
     async def receive(self, message: Any) -> None:
-        """The actor's one long task: the mailbox has nothing else."""
+        """Run the backup loop forever. The actor receives only one message."""
         while True:
             await self.turn()
             await asyncio.sleep(FLUSH_S)
 
     async def turn(self) -> None:
-        """Whatever is due."""
+        """Do whatever is due: archive the log, start an upload, or write a full backup."""
         self._moved_ms = self._clock.monotonic_ms()
         loop, backup_folder = asyncio.get_running_loop(), self._backup_folder()
         if backup_folder is None:
@@ -208,7 +211,7 @@ class BackupScheduler(Actor):
         if self._entries:
             await self._flush(backup_folder)
         if self._habits.store and loop.time() >= self._send_at:
-            if not self._is_sending():  # it may take long; the log goes on
+            if not self._is_sending():  # Upload in the background, so that archiving continues.
                 self._sending = asyncio.create_task(self._send(backup_folder))
                 self._sending_ms = self._clock.monotonic_ms()
                 self._asked_at = self._asked_at or loop.time()
@@ -296,9 +299,11 @@ class BackupScheduler(Actor):
         self.counts["log_entries_kept"] += len(entries)
 
     async def _look_for_a_gap(self, backup_folder: BackupFolder, first: int) -> None:
-        """The snapshot that this life began with may be ahead of what was kept, if all nodes died
-        at once: nobody keeps the entries between. Indexes alone do not tell: not every entry of the
-        log is one of the state. Raises OSError."""
+        """Detect a gap between the archived log and entry `first`. Raises OSError.
+
+        If all nodes crashed at once, the snapshot may be ahead of the archive. Digests are compared
+        as well as indexes, because not every Raft entry changes the state.
+        """
         index, digest = await apart(partial(last_kept, backup_folder.folder))
         if 0 < index < first - 1 and digest != self._digest_before:
             self._gap_at = first - 1
@@ -306,10 +311,12 @@ class BackupScheduler(Actor):
     # -- whole backups ---------------------------------------------------------------------------
 
     async def _look(self, backup_folder: BackupFolder, now_s: float) -> bool:
-        """The leader writes a backup when the newest one is old enough; whether it did. The others
-        look now and then, for the age that they tell."""
+        """On the leader, write a full backup if one is due, and return whether it was written.
+        Followers only refresh the backup age that they report."""
         leads = self._raft.is_leader
-        if now_s < (self._not_before if leads else self._follow_at) or self._store_will_tell(now_s):
+        if now_s < (self._not_before if leads else self._follow_at) or self._awaits_store_listing(
+            now_s
+        ):
             return False
         self._follow_at = now_s + RETRY_S
         try:
@@ -322,7 +329,7 @@ class BackupScheduler(Actor):
                 return False
             if not leads:
                 return False
-            await self._beside_the_log(backup_folder, self._back_up(backup_folder))
+            await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:
             self._count_failure(now_s)
             self._troubles.met("backup", f"no whole backup is written: {self._why(error)}")
@@ -330,10 +337,11 @@ class BackupScheduler(Actor):
         return True
 
     async def _newest(self, backup_folder: BackupFolder) -> tuple[int, int]:
-        """Index and moment of the newest whole backup, whoever wrote it; zeros if there is none.
+        """Return the log index and time of the newest full backup by any node, or zeros.
 
-        One with a moment to come was stamped by a wrong clock, and nobody knows how old it is. It
-        counts as long as nothing has happened since."""
+        A backup dated in the future came from a wrong clock. It counts only if no entry was applied
+        since.
+        """
         found = [(full.index, full.created_ms) for full in await apart(backup_folder.fulls)]
         if self._copies is not None:
             found.append(self._copies.newest)
@@ -341,12 +349,13 @@ class BackupScheduler(Actor):
         return max((one for one in found if one[1] <= now_ms or one[0] >= applied), default=(0, 0))
 
     async def _is_enough(self, backup_folder: BackupFolder, index: int, created_ms: int) -> bool:
-        """Whether the next whole backup can wait. No restore from a backup before a gap in the log
-        leads beyond the gap.
+        """Return whether the next full backup can wait. It cannot if the archived log has a later
+        gap.
 
-        A leader that lacks finished jobs which the newest backup has leaves it the newest for one
-        more period: with the log behind it, it is worth more than what this node could write. One
-        that has more of them than the newest backup writes the next one at once."""
+        If the leader lacks history that the newest backup has, it waits one more period, because
+        that backup and the log are worth more. If the leader has history that the backup lacks, it
+        does not wait.
+        """
         habits = self._habits
         every_ms, age_ms = habits.every_s * 1000, self._clock.now_ms() - created_ms
         is_young = age_ms < every_ms
@@ -361,18 +370,18 @@ class BackupScheduler(Actor):
     def _held_in(
         self, backup_folder: BackupFolder, index: int, created_ms: int
     ) -> Stretches | None:
-        """The log entries whose finished jobs are in a whole backup; None if it does not say."""
+        """Return the log ranges whose finished jobs a full backup contains, or None if unknown."""
         path = backup_folder.path_for(index, created_ms)
         if path.exists():
             return backup_folder.holdings.of(path.name)
         try:
             return None if self._copies is None else self._copies.holdings.of(path.name)
-        except Exception:  # of whatever library stands behind the address; sending tells of it
+        except Exception:  # Storage libraries raise their own exceptions. `_send` reports them.
             return None
 
-    def _store_will_tell(self, now_s: float) -> bool:
-        """Which backups there are: a folder of this node's own may have old ones alone. A store
-        that does not answer is not waited for."""
+    def _awaits_store_listing(self, now_s: float) -> bool:
+        """Return whether to wait for the store's list of backups, which may be newer than the local
+        folder's. The wait is limited to RETRY_S."""
         is_told = self._copies is not None and self._copies.is_listed
         return self._is_sending() and not is_told and now_s - self._asked_at < RETRY_S
 
@@ -380,10 +389,10 @@ class BackupScheduler(Actor):
         self.counts["backups_failed"] += 1
         self._not_before = now_s + RETRY_S
 
-    async def _beside_the_log(
+    async def _run_while_archiving(
         self, backup_folder: BackupFolder, work: Coroutine[Any, Any, None]
     ) -> None:
-        """The log goes on meanwhile: a gap in it would ask for the next backup."""
+        """Run `work` while continuing to archive the log. A gap would force another full backup."""
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait((task,), timeout=FLUSH_S))[0]:
@@ -409,8 +418,7 @@ class BackupScheduler(Actor):
     # -- the second place ------------------------------------------------------------------------
 
     async def _send(self, backup_folder: BackupFolder) -> None:
-        """Copy what is new in the folder to the store, after closing the file of kept log that is
-        open."""
+        """Close the current log archive file, and upload the folder's new files to the store."""
         try:
             if self._log is not None:
                 await apart(self._log.close)
@@ -421,21 +429,22 @@ class BackupScheduler(Actor):
             leads, keep = self._raft.is_leader, self._habits.keep
             await apart(lambda: copies.prune(backup_folder.folder, keep, leads=leads))
             self._troubles.over("sending")
-        except Exception as error:  # of whatever library stands behind the address
+        except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
             self.counts["store_failures"] += 1
             store = without_credentials(self._habits.store)
             self._troubles.met(
                 "sending",
-                f"nothing is sent to {store}: {reason(error)}; see to the store, its address and "
-                "credentials",
+                f"nothing is sent to {store}: {reason(error)}; check the store, its "
+                "address and the credentials",
             )
 
     async def _connected(self, backup_folder: BackupFolder) -> Copies:
-        """After a failure by a new connection: a library may hold on to one that is gone."""
+        """Return the store's client. Reconnect after a failure, because a library may keep a dead
+        connection."""
         if self._copies is None or not self._is_connected:
             address = f"{self._habits.store.rstrip('/')}/{backup_folder.folder.name}"
-            store = await apart(lambda: Store(address))  # a host that is down takes its time
+            store = await apart(lambda: Store(address))  # This blocks if the host is down.
             self._copies = self._copies or Copies(store)
             self._copies.store = store
             self._is_connected = True

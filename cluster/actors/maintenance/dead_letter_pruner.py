@@ -1,7 +1,7 @@
-"""Keeps the number of dead letters bounded, for each queue by itself: its oldest leave first.
+"""A leader duty that limits the number of dead letters per queue, by purging the oldest.
 
-The bounds are this leader's setting, so the purge is a decision in the log and not a rule of the
-machine: nodes with different settings stay equal. A leader duty.
+The limit is the leader's own setting. So each purge is a command in the log rather than a rule of
+the state machine, and nodes with different settings keep the same state.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.raft_state import RaftState
 
 PURGE_JOBS_MAX = 5_000
-QUEUES_FULL = 10  # all queues together keep as much as so many that are full
+QUEUES_FULL = 10  # The total limit is this many times the limit per queue.
 SAY_SECONDS = 60.0
 NAMES_MAX = 10
 
@@ -31,7 +31,7 @@ log = logging.getLogger("quorate.janitor")
 
 
 class DeadLetterPruner(Actor):
-    """Wakes when a job died; looks at the queues where that happened."""
+    """The actor that checks a queue's dead letters whenever one of its jobs has failed."""
 
     name = "janitor"
 
@@ -44,8 +44,8 @@ class DeadLetterPruner(Actor):
         self._total_max = dead_letters_max * QUEUES_FULL
         self._touched: set[str] = set()  # queues that may have too many
         self._failed_seen = 0
-        self._unsaid: Counter[str] = Counter()
-        self._saying: asyncio.TimerHandle | None = None
+        self._unlogged: Counter[str] = Counter()
+        self._log_timer: asyncio.TimerHandle | None = None
         raft.on_effects(self._on_effects, "jobs_finished")
 
     async def on_start(self) -> None:
@@ -53,9 +53,9 @@ class DeadLetterPruner(Actor):
         self.tell("look")
 
     async def on_stop(self) -> None:
-        if self._saying is not None:
-            self._saying.cancel()
-            self._say()
+        if self._log_timer is not None:
+            self._log_timer.cancel()
+            self._log_purges()
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         failed = self._raft.state.totals.failed
@@ -70,7 +70,7 @@ class DeadLetterPruner(Actor):
     async def receive(self, message: Any) -> None:
         while surplus := self._surplus():
             queues = self._raft.state.tables.dead.by_queue
-            # Perhaps a hundred thousand, so without a step of the interpreter for each.
+            # There may be 100,000, so avoid a Python loop over them.
             oldest = [*chain.from_iterable(islice(queues[name], n) for name, n in surplus.items())]
             names = chain.from_iterable(repeat(name, n) for name, n in surplus.items())
             for start in range(0, len(oldest), PURGE_JOBS_MAX):
@@ -78,12 +78,12 @@ class DeadLetterPruner(Actor):
                 try:
                     await self._proposer.propose(PurgeDead(part))
                 except (NotLeader, OutcomeUnknown, Overloaded):
-                    return  # the next death looks again
+                    return  # The next failed job triggers another check.
                 self._count(Counter(islice(names, len(part))))
         self._touched.clear()
 
     def _surplus(self) -> dict[str, int]:
-        """How many each queue has to give."""
+        """Return how many dead letters to purge from each queue."""
         tables = self._raft.state.tables
         if len(tables.dead) > self._total_max:
             queues, tenants = tables.dead.by_queue, tables.keys.tenants
@@ -95,33 +95,33 @@ class DeadLetterPruner(Actor):
 
     def _count(self, purged: Counter[str]) -> None:
         self.purged_total += purged.total()
-        self._unsaid.update(purged)
-        if self._saying is None:
-            self._say()
+        self._unlogged.update(purged)
+        if self._log_timer is None:
+            self._log_purges()
 
-    def _say(self) -> None:
-        """At once, then once a minute for all that has come together."""
-        self._saying = None
-        if not self._unsaid:
+    def _log_purges(self) -> None:
+        """Log the purges: the first at once, and later ones in one summary per minute."""
+        self._log_timer = None
+        if not self._unlogged:
             return
-        most = self._unsaid.most_common(NAMES_MAX)
+        most = self._unlogged.most_common(NAMES_MAX)
         named = ", ".join(f"{name!r} {count}" for name, count in most)
-        others = len(self._unsaid) - len(most)
+        others = len(self._unlogged) - len(most)
         log.warning(
             "the oldest dead letters were dropped, as dead_letters_max keeps %d of each queue and "
             "%d in all: %s%s",
             self._queue_max, self._total_max, named, f" and {others} more queues" * (others > 0),
         )  # fmt: skip
-        self._unsaid.clear()
+        self._unlogged.clear()
         if self._active:
-            self._saying = asyncio.get_running_loop().call_later(SAY_SECONDS, self._say)
+            self._log_timer = asyncio.get_running_loop().call_later(SAY_SECONDS, self._log_purges)
 
 
 def tenant_shares(
     queues: Mapping[str, Sized], tenants: Container[str], queue_max: int, total_max: int
 ) -> dict[str, int]:
-    """How many dead letters each queue gives when all together have too many. The room is divided
-    among the tenants first, so that a tenant with many queues takes none from one with few."""
+    """Return how many dead letters to purge per queue when the total is too high. The limit is
+    divided among tenants first, so that having many queues gives a tenant no advantage."""
     of_tenant: dict[str, dict[str, Sized]] = {}
     for name, letters in queues.items():
         owner = prefix_owner(name)
@@ -130,7 +130,7 @@ def tenant_shares(
         tenant: range(sum(min(len(letters), queue_max) for letters in own.values()))
         for tenant, own in of_tenant.items()
     }
-    # Some room is made beside, so that not every death makes the pruner look at every queue.
+    # Purge 1% extra, so that not every failure causes a scan of all queues.
     cut = shares(kept, total_max, total_max - total_max // 100)
     given: dict[str, int] = {}
     for tenant, own in of_tenant.items():
@@ -139,8 +139,8 @@ def tenant_shares(
 
 
 def shares(queues: Mapping[str, Sized], queue_max: int, total_max: int) -> dict[str, int]:
-    """How many each queue gives so that `total_max` are left: the longest queues are cut down to
-    one height, and a queue below that height gives nothing."""
+    """Return how many to purge per queue so that `total_max` remain. The longest queues are cut to
+    a common length, and shorter queues lose nothing."""
     room, height = total_max, queue_max
     counts = sorted(min(len(letters), queue_max) for letters in queues.values())
     for position, count in enumerate(counts):

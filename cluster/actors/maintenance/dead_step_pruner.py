@@ -31,7 +31,8 @@ log = logging.getLogger("quorate.janitor")
 
 
 class DeadStepPruner(Actor):
-    """Checks when jobs start. Functions that wait for room start again and again to ask for it."""
+    """The actor that purges dead letters to free space for step results. It checks when jobs start,
+    which waiting functions do repeatedly."""
 
     name = "dead-steps"
 

@@ -1,8 +1,7 @@
-"""Says when this node has known no leader for a while, whom it reaches, and when that is over; and
-when it has lost the lead because its own event loop stood still.
+"""Logs when this node has been without a leader for a while, and when it has one again.
 
-Elections are over in less than a second, so only what lasts is told. Nothing runs meanwhile but one
-timer, and none at all while somebody leads.
+It also explains a loss of leadership that a stalled event loop caused. Elections take less than a
+second, so short gaps are not logged.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ log = logging.getLogger("quorate.leaderwatch")
 
 PATIENCE_S = 3.0
 AGAIN_S = 60.0
-STALL_SHARE = 0.6  # of the shortest election timeout: heartbeats come at a quarter of it
+STALL_SHARE = 0.6  # A fraction of the minimum election timeout. Heartbeats are sent at a quarter.
 
 
 class LeaderWatch:
-    """On the event loop that calls `start()`. `stood_s()` is how long that has just stood still;
-    after `election_min_ms` of silence the others elect another leader."""
+    """Watches leadership on the event loop that calls `start()`. `stood_s()` returns the length of
+    that loop's latest stall. `election_min_ms` is the minimum election timeout."""
 
     def __init__(
         self,
@@ -34,8 +33,8 @@ class LeaderWatch:
         self._raft = raft
         self._stood_s = stood_s
         self._election_min_ms = election_min_ms
-        self._since_s: float | None = None  # by the loop's clock, no leader since then
-        self._is_told = False
+        self._since_s: float | None = None  # Since when there is no leader, in loop time.
+        self._has_warned = False
         self._timer: asyncio.TimerHandle | None = None
         raft.on_leader(lambda _: self._look())
         raft.on_leadership(lambda leads: None if leads else self._explain())
@@ -49,7 +48,7 @@ class LeaderWatch:
             self._timer = None
 
     def without_s(self) -> float:
-        """How long no leader has been known by now."""
+        """Return how many seconds this node has been without a leader."""
         if self._since_s is None:
             return 0.0
         return asyncio.get_running_loop().time() - self._since_s
@@ -62,27 +61,28 @@ class LeaderWatch:
                 self._since_s = loop.time()
                 self._timer = loop.call_later(PATIENCE_S, self._warn)
             return
-        if self._is_told:
+        if self._has_warned:
             log.warning("%s leads, after %.1f s without a leader", leader_id, self.without_s())
-        self._since_s, self._is_told = None, False
+        self._since_s, self._has_warned = None, False
         self.stop()
 
     def _explain(self) -> None:
-        """Why others were elected, if it is for that."""
+        """Log a warning if a stalled event loop probably cost this node its leadership."""
         if self._raft.hands_over or self._raft.consensus.role is Role.LEADER:
             return
         stood_ms = self._stood_s() * 1000
         if stood_ms >= self._election_min_ms * STALL_SHARE:
             log.warning(
-                "this node leads no more: its event loop stood still for %.0f ms, and the others "
-                "elect after %d ms of silence. Keep what blocks off this loop (asyncio.to_thread), "
-                "or raise election_min_ms and election_max_ms on all nodes",
+                "this node leads no more: its event loop stood still for %.0f ms, and "
+                "the other nodes elect a new leader after %d ms of silence. Move "
+                "blocking calls off this loop (asyncio.to_thread), or raise "
+                "election_min_ms and election_max_ms on all nodes",
                 stood_ms,
                 self._election_min_ms,
             )
 
     def missing(self) -> str:
-        """What keeps this node from being ready."""
+        """Describe why this node is not ready."""
         leader_id = self._raft.leader_id
         if leader_id is None:
             return f"no leader yet, {reached(self._raft)}"
@@ -90,7 +90,7 @@ class LeaderWatch:
         return f"{leader_id} leads, {done} of {known} entries are applied here"
 
     def _warn(self) -> None:
-        self._is_told = True
+        self._has_warned = True
         log.warning(
             "no leader for %.0f s, so nothing is accepted: %s",
             self.without_s(),
@@ -100,12 +100,12 @@ class LeaderWatch:
 
 
 def reached(raft: RaftState) -> str:
-    """Which members this node reaches: what an operator looks for first."""
+    """Describe which voters this node is connected to."""
     peers, voters = raft.consensus.peers(), set(raft.voters())
     if not voters:
         return f"this node waits to be let in: quorate cluster add {raft.node_id}"
     here = [peer.id for peer in peers if peer.connected and peer.id in voters]
     missed = [peer.id for peer in peers if not peer.connected and peer.id in voters]
     count = len(here) + (raft.node_id in voters)
-    told = f"{count} of {len(voters)} voters are here, {len(voters) // 2 + 1} are needed"
-    return f"{told}; not connected: {', '.join(missed)}" if missed else told
+    summary = f"{count} of {len(voters)} voters are here, {len(voters) // 2 + 1} are needed"
+    return f"{summary}; not connected: {', '.join(missed)}" if missed else summary

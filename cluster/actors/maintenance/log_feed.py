@@ -1,7 +1,7 @@
-"""Tells the log to somebody who applies it beside the cluster: `quorate rehearse`.
+"""Streams the log to an external reader, `quorate rehearse`.
 
-He costs no member anything but this one its sending: nobody waits for him and he has no vote. Who
-is slower than the log is cut off, and may begin again behind the last entry that he has.
+The reader has no vote, and the cluster never waits for it. A reader that falls behind is cut off,
+and can resume after its last entry.
 """
 
 from __future__ import annotations
@@ -18,24 +18,27 @@ from quorate.wire.kept_log import record, synced
 if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
-WAITING_BYTES_MAX = 64 << 20  # that he has not taken yet
+WAITING_BYTES_MAX = 64 << 20  # Unread bytes at which the reader is cut off.
 TURN_BYTES = 1 << 20
 
 
 class LogGoneError(Exception):
-    """The node no longer has what came after the entry."""
+    """The node no longer has the requested log entries."""
 
 
 class LogFeed:
-    """Entries behind `after`, as a kept log has them. Use it as a context manager, and begin while
-    no entry is booked in part. Raises LogGoneError."""
+    """Streams the entries after index `after`, in the format of the archived log.
+
+    Use it as a context manager, and create it while no entry is partly applied. Raises
+    LogGoneError.
+    """
 
     def __init__(self, raft: RaftState, after: int) -> None:
         known = applied_entries(raft.consensus, after)
         if known is None:
             raise LogGoneError
         self._raft = raft
-        self._known = deque(known)  # the node holds them anyway, without their digests
+        self._known = deque(known)  # Past entries, whose digests are no longer known.
         self._new: deque[bytes] = deque()
         self._new_bytes = 0
         self._news = asyncio.Event()
@@ -63,29 +66,29 @@ class LogFeed:
                 self._end()
 
     def _end(self, _: object = None) -> None:
-        """He lacks entries: too many waited for him, or a snapshot stands for them."""
+        """Cut the reader off, because it fell too far behind or a snapshot replaced entries."""
         self.is_late = True
         self._new.clear()
         self._news.set()
 
     async def take(self, seconds: float) -> bytes:
-        """What he was not told yet, up to a megabyte or one entry. If nothing comes for so long, it
-        is told how far the log leads."""
+        """Return about a megabyte of unread entries, and wait up to `seconds` for the first. Once
+        the reader has caught up, append a marker with the applied index."""
         if not (self._known or self._new or self.is_late):
             self._news.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self._news.wait()
         await self._raft.whole()
-        told, size = [], 0
+        records, size = [], 0
         while size < TURN_BYTES and (self._known or self._new):
             if self._known:
                 index, entry = self._known.popleft()
-                told.append(record(index, 0, bytes(entry)))
+                records.append(record(index, 0, bytes(entry)))
             else:
-                told.append(self._new.popleft())
-                self._new_bytes -= len(told[-1])
-            size += len(told[-1])
+                records.append(self._new.popleft())
+                self._new_bytes -= len(records[-1])
+            size += len(records[-1])
         if not (self._known or self._new or self.is_late):
-            told.append(synced(self._raft.applied_index))
-        return b"".join(told)
+            records.append(synced(self._raft.applied_index))
+        return b"".join(records)

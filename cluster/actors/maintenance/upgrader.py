@@ -1,8 +1,8 @@
-"""Raises the cluster's feature level once all members know the next one. A leader duty.
+"""A leader duty that raises the cluster's feature level once all members support a higher one.
 
-What a member's release knows it says when it connects, so a node that was restarted with another
-release has said so before it takes part again. Nothing is raised while a member cannot be asked: a
-release that met a level it does not know would have to stop.
+A member reports its supported levels when it connects, so they are known before it takes part. The
+level is never raised while a member is unreachable, because a node stops at a level that it does
+not support.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.upgrader")
 
-HURRY_S = 0.05  # a new cluster shall not begin below its level because a node connected late
+HURRY_S = 0.05  # Check often at first, so that a new cluster reaches its level quickly.
 HURRIED_S = 10.0
 LOOK_S = 1.0
 
 
 class UpgradeRefused(Exception):
-    """The level stays as it is; each of `reasons` names what stands in the way."""
+    """The feature level was not raised. `reasons` lists the obstacles."""
 
     def __init__(self, level: int, to: int, reasons: list[str]) -> None:
         super().__init__(f"the feature level stays at {level}, not {to}: {'; '.join(reasons)}")
@@ -34,8 +34,8 @@ class UpgradeRefused(Exception):
 
 
 class Survey(NamedTuple):
-    """What could be done now. `willing` is the highest level that all members let the cluster be
-    raised to, 0 while one of them has not said what it knows."""
+    """The members' support for feature levels. `willing` is the highest level that all members
+    allow, or 0 while any member's support is unknown."""
 
     level: int
     willing: int
@@ -43,7 +43,7 @@ class Survey(NamedTuple):
     members: list[MemberLevels]
 
     def reasons_against(self, to: int) -> list[str]:
-        """Why the level cannot be raised to this one."""
+        """Return the reasons why the level cannot be raised to `to`."""
         reasons = []
         for member in self.members:
             support = member.support
@@ -57,8 +57,8 @@ class Survey(NamedTuple):
 
 
 class Upgrader(Actor):
-    """`delay_s` passes between the moment that all members know a level and the raise: until then
-    each of them can go back to the release that it ran before."""
+    """The actor that raises the feature level. It waits `delay_s` after all members support the
+    level, and until then each node can still be rolled back."""
 
     name = "upgrader"
 
@@ -68,7 +68,7 @@ class Upgrader(Actor):
         self._proposer = proposer
         self._delay_s = delay_s
         self._began_s = 0.0
-        self._pending = 0  # the level that is waited for, and since when
+        self._pending = 0  # The level whose delay has been running since `_since_s`.
         self._since_s = 0.0
 
     # -- life ------------------------------------------------------------------------------------
@@ -83,7 +83,7 @@ class Upgrader(Actor):
 
     async def receive(self, message: Any) -> None:
         if self._raft.feature_level >= self._raft.support.willing:
-            return  # for as long as this process runs
+            return  # This release allows no higher level, so stop checking.
         target = self._due()
         if target:
             try:
@@ -95,10 +95,11 @@ class Upgrader(Actor):
         self._call_in(HURRY_S if in_hurry else LOOK_S, self.tell, "look")
 
     def _due(self) -> int:
-        """The level to raise the cluster to by itself now; 0: none yet."""
+        """Return the level to raise the cluster to automatically now, or 0."""
         survey = self.survey()
         if not survey.willing:
-            return 0  # somebody is away; who comes back with less starts the delay anew
+            # A member is unreachable. If it returns with a lower level, the delay restarts.
+            return 0
         now_s = asyncio.get_running_loop().time()
         if survey.willing != self._pending:
             self._pending, self._since_s = survey.willing, now_s
@@ -123,17 +124,18 @@ class Upgrader(Actor):
         return Survey(self._raft.feature_level, *Common.of(members), members)
 
     def raises_in_s(self) -> float | None:
-        """When the level is raised by itself; None while nothing is under way on this node."""
+        """Return the seconds until the automatic upgrade, or None if this node has none pending."""
         if self._pending <= self._raft.feature_level:
             return None
         waited_s = asyncio.get_running_loop().time() - self._since_s
         return max(self._delay_s - waited_s, 0.0)
 
     async def raise_now(self, to: int | None, *, is_trial: bool = False) -> int:
-        """The level that the cluster has now, or would have; None means the highest that any member
-        knows, so that it is refused while another one does not.
+        """Raise the level to `to` and return it. `is_trial` only checks that this is possible.
 
-        Raises UpgradeRefused, and what a proposal raises."""
+        None means the highest level that any member supports. Raises UpgradeRefused, or the errors
+        of `Proposer.propose`.
+        """
         survey = self.survey()
         supports = [member.support for member in survey.members]
         highest = max(support.highest for support in supports if support is not None)

@@ -1,4 +1,4 @@
-"""The data keys of tenants, as far as this node has what they are wrapped with."""
+"""Unwraps and caches tenants' data keys, with the key-encryption keys that this node has."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.payloads")
 
 RETRY_S = 5
-NO_TENANT = "default"  # whose names are without one
+NO_TENANT = "default"  # The owner of names without a tenant prefix.
 
 
 class KeyMissing(Overloaded):
-    """This node lacks the key of a tenant: nothing was changed, and nothing is lost."""
+    """This node lacks a tenant's encryption key. Nothing was changed, and no data is lost."""
 
-    def __init__(self, cure: str) -> None:
-        super().__init__(cure, retry_after_s=RETRY_S)
+    def __init__(self, advice: str) -> None:
+        super().__init__(advice, retry_after_s=RETRY_S)
 
 
 class TenantsMixed(Exception):
-    """One payload, or one queue, cannot be for jobs of several tenants; nothing was changed."""
+    """A change would move or share encrypted data between tenants. Nothing was changed."""
 
 
 def tenant_of(name: str) -> str:
@@ -37,19 +37,20 @@ def tenant_of(name: str) -> str:
 
 
 def place_of(tenant: str) -> str:
-    """The context that a wrapped key is bound to."""
+    """Return the associated data that binds a wrapped key to its tenant."""
     return f"payload key {tenant}"
 
 
 class DataKeys:
-    """The data keys that this node can unwrap. While no tenant encrypts its payloads, `is_on` is
-    all that it costs."""
+    """The data keys that this node can unwrap. If no tenant uses encryption, callers only check
+    `is_on`."""
 
     def __init__(self, raft: RaftState, keys: TenantKeys) -> None:
         self._raft = raft
         self._keys = keys
         self._known: dict[str, tuple[PayloadKey, Envelopes]] = {}
-        self._tenants: tuple[object, set[str]] = None, set()  # that have keys, and as of when
+        # (API key version, tenants with API keys)
+        self._tenants: tuple[object, set[str]] = None, set()
 
     @property
     def is_on(self) -> bool:
@@ -59,7 +60,7 @@ class DataKeys:
         return self._keys.find(tenant)
 
     def find(self, tenant: str) -> Envelopes | None:
-        """The envelopes of a tenant, to decrypt what it has; None if its key was deleted. Raises
+        """Return a tenant's cipher for decrypting, or None if it has no data key. Raises
         KeyMissing."""
         row = self._raft.state.tables.payload_keys.find(tenant)
         if row is None or not row.box:
@@ -71,15 +72,15 @@ class DataKeys:
         return known[1]
 
     def sealing(self, name: str) -> Envelopes | None:
-        """The envelopes for what is new in this queue or for this event; None if it stays plain.
+        """Return the cipher for new data in this queue or event, or None if that is not encrypted.
         Raises KeyMissing."""
         tenant = tenant_of(name)
         row = self._raft.state.tables.payload_keys.find(tenant)
         return self.find(tenant) if row is not None and row.is_used else None
 
     def owner_of(self, name: str) -> str:
-        """The tenant of an event, or of who is told of it: `order.paid` belongs to no tenant unless
-        there is one with the name `order`."""
+        """Return the tenant that owns a name, such as an event's or a channel's. `order.paid`
+        belongs to the default tenant unless a tenant named `order` exists."""
         tenant, tables = tenant_of(name), self._raft.state.tables
         if tables.payload_keys.find(tenant) is not None:
             return tenant
@@ -88,7 +89,8 @@ class DataKeys:
         return tenant if tenant in self._tenants[1] else NO_TENANT
 
     def lacks(self, name: str) -> bool:
-        """Whether what is encrypted in this queue cannot be opened here; the log says why."""
+        """Return whether this node cannot decrypt the queue's payloads, and log the reason if
+        so."""
         try:
             self.find(tenant_of(name))
         except KeyMissing as error:
@@ -97,7 +99,7 @@ class DataKeys:
         return False
 
     def opened(self, text: bytes, tenant: str = "") -> bytes:
-        """The text with the envelopes of this tenant, or of all tenants, decrypted. Raises
+        """Decrypt this tenant's envelopes in `text`, or all envelopes if `tenant` is empty. Raises
         KeyMissing."""
         return opened(text, self._finding(tenant))
 
@@ -119,7 +121,7 @@ class DataKeys:
             key = wrapping.open(row.box, place_of(tenant))
             return Envelopes(tenant, key[:KEY_BYTES])
         except ImportError:
-            told = "this node lacks the package cryptography: install quorate[secrets]"
-            raise KeyMissing(told) from None
+            message = "this node lacks the package cryptography: install quorate[secrets]"
+            raise KeyMissing(message) from None
         except CannotEncrypt as error:
             raise KeyMissing(str(error) if "package" in str(error) else lacks) from None

@@ -1,16 +1,17 @@
-"""Envelopes: what stands in log, snapshots, histories and backups in place of what jobs say.
+"""Envelopes: the encrypted form of user data in the log, snapshots, history and backups.
 
-An envelope is text that JSON can carry, so whatever passes payloads on passes envelopes on, and the
-machine puts them together without opening them. Where text is cut into parts that other text comes
-between, each part becomes an item of a list, so that what is put together is JSON before and after:
+An envelope is valid inside JSON, so the state machine can pass on and combine envelopes without
+decrypting them. If a payload is a template with gaps, each part becomes a list item, so that the
+result is JSON both before and after decryption:
 
     {"a": OUTPUT}    ["envelope of {\\"a\\": ", OUTPUT, "envelope of }"]
 
-Users' text may look like an envelope. It goes into one as it is, or else loses the look: `literal`.
+User text may look like an envelope. Such text is either encrypted as it is, or escaped by
+`literal`.
 
-An output or event that the machine passes on to another job must not refer to secrets. The machine
-marks its envelope by escaping the first colon (`as_data`), and `opened` quotes the contents. This
-also covers envelopes from releases that did not quote before they encrypted.
+An output or event that the state machine passes to another job must not refer to secrets. The state
+machine marks its envelope by escaping the first colon (`as_data`), and `opened` quotes the
+contents. This also covers envelopes from releases that did not quote before they encrypted.
 """
 
 from __future__ import annotations
@@ -30,26 +31,26 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 KEY_BYTES, NONCE_BYTES = 64, 16
-MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # the same text where it stands in JSON
-# value: a whole JSON value. part: see above. opening: of an object up to a field that is added to
-# it. text: within a JSON string.
+MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same string.
+# The kinds of envelope: a whole JSON value, a part of a template (see above), the start of an
+# object to which a field will be added, and text inside a JSON string.
 VALUE, PART, OPENING, TEXT = b"v", b"p", b"o", b"t"
-# How much stands around the envelope for the sake of JSON, before it and behind it.
+# The bytes of JSON syntax before and after each kind of envelope.
 AROUND = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
 GONE = b"(encrypted with a key that was deleted)"
 CUT = b"(encrypted)"
-BOX_CHARS_MIN = 44  # of a nonce, a tag and one byte; what is shorter is no envelope
+BOX_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.
 
 _BOX = re.compile(
     rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)"
 )
-_NEEDS_NONE = re.compile(rb"[\s,\[\]]*")  # what a list of outputs consists of besides them
+_NEEDS_NONE = re.compile(rb"[\s,\[\]]*")  # Bare list syntax, which needs no encryption.
 
 _items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 _text = msgspec.json.Decoder(str).decode
 
-# The envelopes of a tenant; None if it has none any more. Raises what the caller expects.
+# Returns a tenant's cipher, or None if its key was deleted. Its exceptions propagate.
 Find = Callable[[str], "Envelopes | None"]
 
 
@@ -57,19 +58,19 @@ class Envelopes:
     """Encrypts and decrypts for one tenant."""
 
     def __init__(self, tenant: str, key: bytes) -> None:
-        """Raises ImportError without the optional package."""
+        """Raises ImportError if the optional package `cryptography` is missing."""
         from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
         self._cipher: AESSIV = AESSIV(key)
         self._tenant = tenant.encode()
 
     def value(self, text: bytes) -> bytes:
-        """Encrypt a whole payload or output. Whether there is one stays visible."""
+        """Encrypt a whole payload or output. Empty and null values stay unencrypted."""
         return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._box(VALUE, text)
 
     def items(self, text: bytes) -> bytes:
-        """As `value`, but each item of a list has an envelope of its own, so that a workflow can go
-        through them."""
+        """Like `value`, but encrypt each item of a list separately, so that a workflow can iterate
+        over it."""
         try:
             return b"[%b]" % b",".join(self.value(bytes(item)) for item in _items(text))
         except (msgspec.DecodeError, RecursionError):
@@ -89,7 +90,8 @@ class Envelopes:
         return text if text == b"{" else b'{"%b":0,' % self._box(OPENING, text)
 
     def text(self, text: str) -> str:
-        """Encrypt a text for people, which may become part of a longer one."""
+        """Encrypt a plain text, such as an error message. The result can be embedded in a longer
+        text."""
         return self._box(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
 
     def _box(self, kind: bytes, text: bytes) -> bytes:
@@ -98,7 +100,7 @@ class Envelopes:
         return b"qbox-%b:%b:%b;" % (kind, self._tenant, b64encode(nonce + sealed))
 
     def plain(self, kind: bytes, box: bytes) -> bytes | None:
-        """None if it was sealed with another key, or elsewhere."""
+        """Decrypt an envelope. Return None if its key, kind or tenant does not match."""
         from cryptography.exceptions import InvalidTag
 
         data = b64decode(box)
@@ -110,8 +112,8 @@ class Envelopes:
 
 
 class NoEnvelopes(Envelopes):
-    """For what belongs to nobody any more, as its job has ended: whatever is said of such a job is
-    refused or passed over, and nobody can tell whose key it would take. So none of it is kept."""
+    """Discards data instead of encrypting it. It is used for jobs that have ended, whose tenant is
+    no longer known, and whose reports the state machine ignores anyway."""
 
     def __init__(self) -> None:
         pass
@@ -127,13 +129,13 @@ class NoEnvelopes(Envelopes):
 
 
 def literal(text: bytes) -> bytes:
-    """JSON that stays in the open: what looks like an envelope in it is never taken for one."""
+    """Escape unencrypted JSON, so that nothing in it is mistaken for an envelope."""
     return text.replace(MARK, LITERAL_MARK) if MARK in text else text
 
 
 def opened(text: bytes, find: Find) -> bytes:
-    """The text with its envelopes decrypted. Safe to open once more: an answer may pass several
-    nodes, and what looks like an envelope in what was in one is the users' text."""
+    """Decrypt all envelopes in JSON text. Decrypted content is escaped, so this can safely be
+    repeated when a response passes through several nodes."""
     if MARK not in text:
         return text
     parts: list[bytes] = []
@@ -148,7 +150,7 @@ def opened(text: bytes, find: Find) -> bytes:
         if plain is None:
             plain = GONE if end else CUT
         elif kind == OPENING and text[found.end() + 3 : found.end() + 4] == b"}":
-            plain, behind = plain.removesuffix(b","), behind - 1  # nothing was added
+            plain, behind = plain.removesuffix(b","), behind - 1  # No field was added.
         elif is_data or kind == TEXT:
             plain = quoted(plain)
         parts += (text[at : found.start() - before], literal(plain))
@@ -158,7 +160,7 @@ def opened(text: bytes, find: Find) -> bytes:
 
 
 def opened_text(text: str, find: Find) -> str:
-    """The same for texts that people read."""
+    """Decrypt all envelopes in a plain text, such as an error message."""
     if "qbox-" not in text:
         return text
     return _text(opened(_encode(text), find))

@@ -1,7 +1,8 @@
-"""Puts what tenants' jobs say into envelopes: one function for each command that carries any. What
-tenants say in other things is declared by the nouns, and one function does for all.
+"""Encrypts ("seals") the user data in commands.
 
-Names, tags, keys, labels and notes stay plain, as the machine looks at them.
+Each job command has its own method. Other resource types declare their encrypted fields, and share
+one method. Names, tags, keys, labels and notes stay unencrypted, because the state machine reads
+them.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class Sealer:
         return command if seal is None else cast(c.Command, seal(self, command))
 
     def group(self, group: Group) -> Group:
-        """Jobs of one queue. Raises KeyMissing."""
+        """Encrypt a group's payloads and follow-up jobs with its queue's key. Raises KeyMissing."""
         envelopes = self.data_keys.sealing(group.spec.queue)
         if envelopes is not None or any_has(group.payloads, MARK):
             group = replace(group, payloads=[_value(envelopes, each) for each in group.payloads])
@@ -211,7 +212,7 @@ class Sealer:
         return replace(command, changes=self._changes(command.changes, queues))
 
     def _remade(self, command: RemakeJobs) -> RemakeJobs:
-        """Each payload is for the queue that its job is in from now on."""
+        """Encrypt each payload with the key of its job's new queue."""
         envelopes = [self.data_keys.sealing(spec.queue) for spec in command.specs]
         jobs = [
             each
@@ -222,21 +223,22 @@ class Sealer:
         return replace(command, jobs=jobs)
 
     def _declared(self, command: Any) -> Any:
-        """Things that are known by name, which says whose they are."""
+        """Encrypt the fields that a resource type declares. The resource's name identifies its
+        tenant."""
         if self._raft.feature_level < DECLARED_SINCE[type(command)]:
             return command
         carrier = next((name for name in ROW_FIELDS if getattr(command, name, None)), "")
         thing = getattr(command, carrier) if carrier else command
-        said = {name: getattr(thing, name, None) for name in DECLARED[type(command)]}
-        said = {name: value for name, value in said.items() if value}
-        if not said:  # Nothing is to be encrypted, so a node that lacks the key may go on.
+        content = {name: getattr(thing, name, None) for name in DECLARED[type(command)]}
+        content = {name: value for name, value in content.items() if value}
+        if not content:  # Nothing is to be encrypted, so a node that lacks the key may go on.
             return command
         envelopes = self.data_keys.sealing(f"{self.data_keys.owner_of(command.name)}.")
         if envelopes is None and isinstance(thing, Hook | Rule) and not thing.tenant:
             # A key without a tenant can define jobs for the queues of an encrypted tenant.
             found = map(self.data_keys.sealing, queues_in(thing.job))
             envelopes = next(filter(None, found), None)
-        thing = replace(thing, **{name: _sealed(envelopes, each) for name, each in said.items()})
+        thing = replace(thing, **{name: _sealed(envelopes, each) for name, each in content.items()})
         return replace(command, **{carrier: thing}) if carrier else thing
 
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
@@ -270,8 +272,8 @@ class Sealer:
     def _require_same_tenant(
         self, job: c.PutSchedule | Callback, stored: views.ScheduleView | Callback | None, was: str
     ) -> None:
-        """Raises TenantsMixed if a changed schedule takes its job or a follow-up job out of an
-        encrypted tenant. `was` is the job's queue so far, or that of its parent if it is new."""
+        """Raise TenantsMixed if a changed schedule moves its job or a follow-up job out of an
+        encrypted tenant. `was` is the job's previous queue, or its parent's if the job is new."""
         tenant = tenant_of(was)
         if tenant_of(job.spec.queue) != tenant and self.data_keys.find(tenant) is not None:
             raise TenantsMixed(
@@ -294,16 +296,18 @@ class Sealer:
         return replace(asked, schema=schema, secret=secret)
 
     def _changes(self, changes: JobChanges, queues: list[str]) -> JobChanges:
-        """A payload goes to all of these jobs, and each is read with the key of its own tenant.
-        Where none of them lives any more, it goes nowhere."""
+        """Encrypt a new payload for the jobs in `queues`, or drop it if none of them exists any
+        more. Raises TenantsMixed if the change would cross the boundary of an encrypted tenant."""
         if not queues:
             return replace(changes, payload=None)
         now = {tenant_of(queue) for queue in queues}
         then = {tenant_of(changes.queue)} if changes.queue is not None else now
         boxed = {tenant for tenant in now | then if self.data_keys.find(tenant) is not None}
         if boxed and (then != now or (changes.payload is not None and len(now) > 1)):
-            told = f"the payloads of {min(boxed)} are encrypted: change its jobs apart from others"
-            raise TenantsMixed(f"{told}, and leave them in its queues")
+            message = (
+                f"the payloads of {min(boxed)} are encrypted: change its jobs apart from others"
+            )
+            raise TenantsMixed(f"{message}, and leave them in its queues")
         if changes.payload is None:
             return changes
         envelopes = self.data_keys.sealing(f"{min(then)}.") if boxed else None
@@ -348,16 +352,16 @@ def _text(envelopes: Envelopes | None, text: str) -> str:
     return text if envelopes is None else envelopes.text(text)
 
 
-def _sealed(envelopes: Envelopes | None, said: Any) -> Any:
-    if isinstance(said, tuple):
-        return tuple(_sealed(envelopes, each) for each in said)
-    if isinstance(said, str):
-        return _text(envelopes, said)
-    if isinstance(said, Condition):
+def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
+    if isinstance(content, tuple):
+        return tuple(_sealed(envelopes, each) for each in content)
+    if isinstance(content, str):
+        return _text(envelopes, content)
+    if isinstance(content, Condition):
         if envelopes is None:
-            return said
-        return replace(said, value=_decode(envelopes.value(_encode(said.value))))
-    return literal(said) if envelopes is None else envelopes.items(said)
+            return content
+        return replace(content, value=_decode(envelopes.value(_encode(content.value))))
+    return literal(content) if envelopes is None else envelopes.items(content)
 
 
 def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:

@@ -1,9 +1,8 @@
-"""Which files of a store the replicated state refers to.
+"""Finds which files in an external payload store the replicated state still refers to.
 
-References stand wherever payloads and results do: in waiting jobs and dead letters, in schedules,
-workflows and what functions have saved. So all that a snapshot would have is looked through, and no
-table can be forgotten. It takes as long as a snapshot, in a forked child like that, but nothing is
-written; only who cleans up a store asks for it, for files whose jobs are gone.
+References can be in any payload or result. So a forked child scans everything that a snapshot would
+contain, and no table can be missed. This takes as long as a snapshot but writes nothing. It runs
+only when a store is being cleaned up.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ END = b"."
 
 
 class LookFailedError(Exception):
-    """Nobody knows what is referred to."""
+    """The scan failed, so it is unknown which files are in use."""
 
 
 async def used_files(
     raft: RaftState, opened: Callable[[bytes], bytes] | None, files: Collection[str]
 ) -> set[str]:
-    """Those of `files`, 32 hex digits each, that the state refers to. `opened` decrypts what is in
+    """Return those of `files` (ids of 32 hex digits) that the state refers to. `opened` decrypts
     envelopes. Raises LookFailedError."""
     await raft.before_fork()
     reader, writer = os.pipe()
@@ -39,18 +38,23 @@ async def used_files(
         child = os.fork()  # sees the state as it is now
         if not child:
             wanted = {each.encode() for each in files}
-            run_child(lambda: _tell(_look(raft.snapshot(), opened, wanted, parent), writer), writer)
+            run_child(
+                lambda: _write_result(_scan(raft.snapshot(), opened, wanted, parent), writer),
+                writer,
+            )
     finally:
         os.close(writer)
-    told, status = await asyncio.to_thread(partial(_heard, reader, child))
-    if status or not told.endswith(END):
-        why = told[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
-        raise LookFailedError(f"the state cannot be looked through: {why}")
-    text = told[: -len(END)].decode()
+    output, status = await asyncio.to_thread(partial(_read_result, reader, child))
+    if status or not output.endswith(END):
+        why = output[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
+        raise LookFailedError(
+            f"the cluster's state could not be scanned for file references: {why}"
+        )
+    text = output[: -len(END)].decode()
     return {text[start : start + ID_BYTES] for start in range(0, len(text), ID_BYTES)}
 
 
-def _look(
+def _scan(
     records: Iterable[bytes],
     opened: Callable[[bytes], bytes] | None,
     wanted: set[bytes],
@@ -65,13 +69,13 @@ def _look(
     return found
 
 
-def _tell(found: set[bytes], pipe: int) -> None:
+def _write_result(found: set[bytes], pipe: int) -> None:
     left = memoryview(b"".join(found) + END)
     while left:
         left = left[os.write(pipe, left) :]
 
 
-def _heard(reader: int, child: int) -> tuple[bytes, int]:
+def _read_result(reader: int, child: int) -> tuple[bytes, int]:
     with os.fdopen(reader, "rb") as answers:
-        told = answers.read()
-    return told, os.waitpid(child, 0)[1]
+        output = answers.read()
+    return output, os.waitpid(child, 0)[1]

@@ -47,7 +47,8 @@ class CommitDelay:
         return taken
 
     def committed(self, answered: int) -> None:
-        """The clients of so many submissions are being answered, and may submit again at once."""
+        """Record that `answered` submissions were committed. Their clients may submit again at
+        once."""
         clients = answered + self._waiting
         if not answered or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
             return

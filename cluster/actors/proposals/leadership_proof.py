@@ -1,7 +1,7 @@
-"""Proof that this node led while an answer was made: a leader that was replaced learns of it late.
+"""Proves that this node was still the leader while it computed a response.
 
-What a log entry did is true wherever it is told. What the state says (there is no such schedule, it
-is at version 1, nothing has to change) is true at a replaced leader no more.
+A deposed leader may not know yet that it was deposed. The result of a committed entry is valid on
+any node, but a read of the local state, such as "there is no such schedule", may be stale.
 """
 
 from __future__ import annotations
@@ -10,17 +10,20 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown
 from cluster.raft_state import RaftState
 
-CONFIRM_MS = 2_000  # an election takes a fraction of it; longer means that there is no majority
+CONFIRM_MS = 2_000  # Much longer than an election. A timeout means that there is no majority.
 
 
 class LeadershipProof:
-    """Begin it before looking at the state. Once it `is_given`, whatever was looked at since was no
-    older than the beginning: who leads in one term before and after was not replaced in between."""
+    """Makes reads of the local state linearizable.
+
+    Create the proof before reading. Once `is_given` is True, the reads were at least as new as the
+    proof's creation, because this node led in the same term before and after them.
+    """
 
     __slots__ = ("_entries", "_epoch", "_is_given", "_proposer", "_raft")
 
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
-        """Raises NotLeader."""
+        """Start the proof. Raises NotLeader on a follower."""
         if not raft.is_leader:
             raise NotLeader(raft.leader_http)
         self._raft = raft
@@ -31,8 +34,8 @@ class LeadershipProof:
 
     @property
     def is_given(self) -> bool:
-        """Whether a log entry was proposed since and is committed, as only a leader's is. So
-        requests that change something are proven without asking other members."""
+        """Whether leadership is proven. Committing an entry that was proposed after the proof began
+        is enough, so writes need no extra round trip."""
         return self._is_given or (self._has_committed and self._raft.epoch == self._epoch)
 
     @property
@@ -40,14 +43,16 @@ class LeadershipProof:
         return self._proposer.committed_batch > self._entries
 
     def give(self) -> None:
-        """Consensus itself has done what the answer tells."""
+        """Mark leadership as proven, because the consensus layer itself carried out the request."""
         self._is_given = True
 
     async def confirm(self) -> None:
-        """Ask a majority, unless it is given. Raises NotLeader, and ReadError after CONFIRM_MS.
+        """Confirm leadership with a majority, unless it is already proven.
 
-        OutcomeUnknown if this node was replaced and elected once more meanwhile, and has committed
-        something since: that may have been what the answer is about."""
+        Raises NotLeader, or ReadError after CONFIRM_MS. Raises OutcomeUnknown if this node was
+        re-elected meanwhile and has committed an entry, which may have held the request's
+        command.
+        """
         if self.is_given:
             return
         if self._has_committed:

@@ -1,9 +1,9 @@
-"""Group commit: commands that arrive while an entry is in flight share the next one.
+"""Group commit: commands that arrive while an entry is in flight share the next entry.
 
-A lone command pays nothing, a burst shares one entry, one fsync and one apply. An entry costs every
-node far more than a command in it: what comes while one is in flight waits for it, and only behind
-one that takes long (distant replicas, a slow disk) does another go. Does not know what any command
-means; a proposal without an answer is reported as unknown, never as failed.
+A single command is proposed without delay, and a burst shares one entry, one fsync and one apply.
+An entry costs far more than a command, so a second entry is sent early only if the first is slow
+(distant replicas, a slow disk). The proposer does not interpret commands. A proposal without a
+result is reported as unknown, never as failed.
 """
 
 from __future__ import annotations
@@ -32,28 +32,29 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.proposer")
 
 ENTRIES_IN_FLIGHT_MAX = 2
-PATIENCE_S = 0.01  # for the entry in flight; without it a tenth fewer jobs end in a second
-BATCH_BYTES_TARGET = 1 << 20  # a single larger command still goes, alone
+PATIENCE_S = 0.01  # How long to wait for the entry in flight. This adds about 10% throughput.
+BATCH_BYTES_TARGET = 1 << 20  # A larger command gets an entry of its own.
 BATCH_COMMANDS_MAX = 2_000
 QUEUE_COMMANDS_MAX = 20_000
 QUEUE_BYTES_MAX = 128 << 20
 DISK_FULL_RETRY_S = 5
-QUEUE_WAIT_S = 5.0  # behind entries that do not commit; a client can do better than wait
+QUEUE_WAIT_S = 5.0  # A command that is queued for longer is rejected, so that the client can retry.
 
 _encode = msgspec.msgpack.Encoder().encode
 T = TypeVar("T")
 
 
 class Caller(Protocol):
-    """Who proposed a command, and is told its outcome once."""
+    """A callback that receives the outcome of a proposed command exactly once."""
 
     def booked(self, result: Result, /) -> None: ...
     def failed(self, error: Exception, /) -> None:
-        """NotLeader or Overloaded: it is in no log. OutcomeUnknown: it may or may not be."""
+        """The proposal failed. After NotLeader or Overloaded it is not in the log. After
+        OutcomeUnknown it may be."""
 
 
 class Awaited(Generic[T]):
-    """A caller that is a task."""
+    """A `Caller` that delivers the outcome through a future."""
 
     __slots__ = ("future",)
 
@@ -67,24 +68,23 @@ class Awaited(Generic[T]):
     def failed(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
-            self.future.exception()  # whoever gave up waiting must not cause a warning
+            self.future.exception()  # Mark it as retrieved, in case the caller has stopped waiting.
 
 
-# None: a later command tells what became of this one.
+# A command and its callback. The callback is None if a later command's result covers this one.
 Part = tuple[Command, Caller | None]
 
 
 class LateCommands(Protocol):
-    """Commands that are made only when their turn has come. They share an entry, side by side."""
+    """Commands that are built lazily, when their log entry is built. They are adjacent in it."""
 
     def parts(self) -> Sequence[Part]: ...
     def failed(self, error: Exception, /) -> None:
-        """Nothing becomes of them: their turn did not come."""
+        """Report that the commands were dropped before they were built."""
 
 
 class Waiting(NamedTuple):
-    """Commands that go into the log together. They are encoded as soon as they cannot change any
-    more."""
+    """A queued group of commands for one log entry. They are encoded as soon as they are final."""
 
     late: LateCommands | None
     raws: list[msgspec.Raw]
@@ -94,7 +94,7 @@ class Waiting(NamedTuple):
 
 
 class Proposer:
-    """Turns commands into log entries and results into answers."""
+    """Batches commands into log entries, and passes each result to its caller."""
 
     def __init__(
         self, raft: RaftState, overload_wait_s: float = 0.0, sealer: Sealer | None = None
@@ -112,24 +112,27 @@ class Proposer:
         self._last_commit = 0.0
         self._expiry: asyncio.TimerHandle | None = None
         self.batches_total = 0
-        self.committed_batch = 0  # the newest that this leader got into the log, counted as above
+        # The number of the latest committed batch, counted like `batches_total`.
+        self.committed_batch = 0
         self.commands_total = 0
         raft.on_leadership(self._on_leadership)
 
     def propose(self, command: Command) -> asyncio.Future[Result]:
-        """The command's result once committed and applied.
+        """Propose a command. Return a future for its result after it is committed and applied.
 
-        Raises NotLeader, Overloaded or LevelTooLow at once (nothing was proposed). The future
-        raises NotLeader or Overloaded (not in any log) or OutcomeUnknown (may or may not commit).
+        Raises NotLeader, Overloaded or LevelTooLow at once if nothing was proposed. The future
+        raises NotLeader or Overloaded if the command is not in the log, and OutcomeUnknown if it
+        may be.
         """
         return self.propose_all((command,))
 
     def propose_all(self, commands: Sequence[Command]) -> asyncio.Future[Result]:
-        """The result of the last of some commands, for who reads from the state what became of the
-        others: once it is known they are applied, or never will be. Raises as `propose`."""
+        """Propose several commands, and return a future for the result of the last. When it
+        resolves, the others have been applied or never will be. Raises the same errors as
+        `propose`."""
         self._require_place()
         if self._raft.feature_level < HIGHEST_LEVEL:
-            self._require_level(commands)  # while it can be seen what they are
+            self._require_level(commands)  # Check before encryption and signing wrap the commands.
         if self.sealer.is_on:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
@@ -142,8 +145,8 @@ class Proposer:
         return caller.future
 
     def propose_together(self, parts: Sequence[Part], *, is_sealed: bool = False) -> None:
-        """Commands that mean nothing one by one: they go into the same entry, side by side, or none
-        of them does. `is_sealed`: what is to be in envelopes is there. Raises as `propose`."""
+        """Propose commands atomically: they are adjacent in one entry, or none is logged. Pass
+        `is_sealed` if their payloads are already encrypted. Raises the same errors as `propose`."""
         self._require_place()
         if self.sealer.is_on and not is_sealed:
             parts = [(self.sealer.command(command), caller) for command, caller in parts]
@@ -153,8 +156,8 @@ class Proposer:
         self._added()
 
     def propose_late(self, late: LateCommands) -> None:
-        """As `propose_together`, for commands that are made when their turn has come. Whoever makes
-        them has put into envelopes what is to be there."""
+        """Like `propose_together`, but the commands are built when their entry is built. The caller
+        must encrypt their payloads."""
         self._require_place()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
         self._put(Waiting(late, [], [], 0, deadline))
@@ -179,7 +182,7 @@ class Proposer:
             raise Overloaded("the proposal queue is full")
 
     def _require_level(self, commands: Sequence[Command]) -> None:
-        """Some member may not be able to read everything that this release writes."""
+        """Raise LevelTooLow if a command needs a higher feature level than the cluster has."""
         for command in commands:
             needed = level_needed(command)
             if needed > self._raft.feature_level:
@@ -198,7 +201,7 @@ class Proposer:
             self._next_pump = asyncio.get_running_loop().call_soon(self._pump)
 
     def tick(self) -> None:
-        """Let time pass in the log: the next batch goes even when there is no command."""
+        """Propose a batch even if there is no command, to advance the replicated time."""
         self._tick_wanted = True
         self._wake()
 
@@ -208,11 +211,11 @@ class Proposer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether others are at work: something waits, or is on its way."""
+        """Whether any command is queued or in flight."""
         return bool(self._queue or self._in_flight)
 
     def _wake(self) -> None:
-        """The next entry goes at once behind nothing, and behind another when that one is late."""
+        """Schedule the next entry. If an entry is in flight, wait for it for up to PATIENCE_S."""
         if self._next_pump is not None or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
             return
         loop = asyncio.get_running_loop()
@@ -243,7 +246,7 @@ class Proposer:
 
         def answered(outcome: ProposalOutcome, results: object) -> None:
             self._in_flight -= 1
-            if self._next_pump is not None:  # it need not wait any longer
+            if self._next_pump is not None:  # The next entry no longer has to wait for this one.
                 self._next_pump.cancel()
                 self._next_pump = None
             if outcome is ProposalOutcome.APPLIED and _is_of_leader(results):
@@ -257,7 +260,7 @@ class Proposer:
 
         self._raft.propose_raw(raws, answered)
         if self._queue:
-            self._added()  # the rest of a burst must not wait for this entry for ever, either
+            self._added()  # Commands that did not fit also need a timeout.
 
     def _gather(self) -> tuple[list[msgspec.Raw], list[Caller | None]]:
         raws: list[msgspec.Raw] = []
@@ -286,7 +289,7 @@ class Proposer:
             return
         answers = results if isinstance(results, list) else []
         if len(answers) != len(callers):
-            # The entry did not decode (or consensus broke its word): it changed nothing.
+            # The entry could not be decoded, or the results do not match it. It changed nothing.
             answers = [Rejected.UNDECODABLE] * len(callers)
         for caller, result in zip(callers, answers, strict=True):
             if caller is None:
@@ -306,18 +309,24 @@ class Proposer:
         return NotLeader(self._raft.leader_http)
 
     def _expire(self) -> None:
-        """What is in flight hangs (a majority's disks, say): those behind it are told in time."""
+        """Reject commands that have waited too long behind a stuck entry, such as when disks
+        hang."""
         self._expiry = None
         loop = asyncio.get_running_loop()
         while self._queue and self._queue[0].deadline <= loop.time():
             waiting = self._queue.popleft()
             self._queue_bytes -= waiting.size
-            _refuse(waiting, Overloaded("what was proposed before does not commit"))
+            _refuse(
+                waiting,
+                Overloaded(
+                    "earlier writes are not being committed, so this request was not started"
+                ),
+            )
         if self._queue:
             self._expiry = loop.call_at(self._queue[0].deadline, self._expire)
 
     def _on_leadership(self, leads: bool) -> None:
-        """Commands that wait when leadership ends were never proposed: definitely refused."""
+        """Reject all queued commands when leadership ends. They were never proposed."""
         if leads:
             self._wake()
             return
@@ -328,8 +337,8 @@ class Proposer:
 
 
 def _is_of_leader(results: object) -> bool:
-    """Whether an entry was taken as one of the leader of its time. One without commands does not
-    tell."""
+    """Return whether the entry was applied in the epoch that proposed it. An entry without commands
+    gives no evidence, and returns False."""
     return isinstance(results, list) and bool(results) and results[0] is not Rejected.STALE_EPOCH
 
 
@@ -344,7 +353,7 @@ def _encoded(parts: Sequence[Part], deadline: float) -> Waiting:
 
 
 def _refuse(waiting: Waiting, error: Exception) -> None:
-    """The command is in no log."""
+    """Fail queued commands that were never proposed."""
     if waiting.late is not None:
         waiting.late.failed(error)
     _fail(waiting.callers, error)

@@ -1,4 +1,4 @@
-"""Who gives a command: said in the log with everything that people change, for the audit trail."""
+"""Attaches the caller's identity to administrative commands, for the audit trail."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import Command
 from cluster.machine.levels import HOLDS
 
-# Set by the API for the request that it answers; empty where nobody is asked for a key.
+# The caller of the current API request. Empty if authentication is off.
 SIGNER: ContextVar[str] = ContextVar("signer", default="")
-# How many jobs the request is for, where it takes several commands.
+# The number of jobs that the request affects, if it needs several commands.
 JOBS: ContextVar[int] = ContextVar("jobs", default=0)
 
-# JSON of what the command deletes or replaces.
+# The JSON definition of the object that the command deletes or replaces.
 DEFINITION: ContextVar[bytes] = ContextVar("definition", default=b"")
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def signed(command: Command) -> Command:
-    """The command, with its giver if that is to be remembered."""
+    """Wrap the command with the caller's identity, if it is a command that is audited."""
     signer = SIGNER.get()
     if not signer or type(command) not in AUDITED:
         return command
@@ -34,7 +34,7 @@ def signed(command: Command) -> Command:
 
 @contextmanager
 def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
-    """For a command that deletes or replaces what was defined so."""
+    """Attach the old `definition` to the audit entry of a command that deletes or replaces it."""
     is_kept = SIGNER.get() and level >= HOLDS
     token = DEFINITION.set(definition() if is_kept else b"")
     try:
@@ -45,16 +45,19 @@ def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
 
 @contextmanager
 def one_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]]:
-    """For the commands of one request about so many jobs: the first that does something says so in
-    the audit trail, for all of them. What is given is told the codes of each."""
+    """Record one audit entry for a request that affects `jobs` jobs through several commands.
+
+    Call the yielded function with each command's result codes. After the first command that has an
+    effect, later commands are no longer audited.
+    """
     signer, asked = SIGNER.set(SIGNER.get()), JOBS.set(jobs if level >= HOLDS else 0)
 
-    def tell(codes: Sequence[int]) -> None:
+    def record_codes(codes: Sequence[int]) -> None:
         if not all(codes):
             SIGNER.set("")
 
     try:
-        yield tell
+        yield record_codes
     finally:
         SIGNER.reset(signer)
         JOBS.reset(asked)

@@ -1,8 +1,8 @@
-"""Jobs that come one by one leave together: those that wait for the same entry share one command.
+"""Merges small job submissions into one command per log entry.
 
-A client with one job per request must not pay for a command, an encoding and a group of its own.
-What waits behind entries in flight stays open for more until the proposer takes it; like jobs in a
-row share a group. Each gets its own id, for ids of a command follow one another.
+This saves a command, an encoding and a group for each single-job request. A pending command accepts
+more jobs until the proposer takes it. Consecutive jobs with the same options share a group. A
+command's job ids are consecutive, so each caller's ids follow from its offset.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ FEW_JOBS = 20
 
 
 def may_gather(group: JobGroup) -> bool:
-    """Whether a group may share a command: who holds unique keys must be told one by one, and who
-    is large already has nothing to gain."""
+    """Return whether a group may share a command. Groups with unique keys need their own results,
+    and large groups gain nothing."""
     is_plain = type(group) is JobGroup and group.unique_keys is None
     return is_plain and len(group.payloads) <= FEW_JOBS
 
@@ -47,7 +47,7 @@ def _is_single(command: SubmitJobs) -> bool:
 
 
 class Submissions:
-    """All submissions on their way to the proposer."""
+    """Collects job submissions and passes them to the proposer."""
 
     def __init__(self, proposer: Proposer, immediate: ImmediateDispatch) -> None:
         self._proposer = proposer
@@ -57,7 +57,7 @@ class Submissions:
         self.waiting_bytes = 0
 
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
-        """The outcome of the jobs of `group`. Raises as `Proposer.propose`, so does the future."""
+        """Submit a group in a shared command. Errors are the same as for `Proposer.propose`."""
         assert may_gather(group)
         if self._proposer.sealer.is_on:
             group = self._proposer.sealer.group(group)
@@ -71,7 +71,7 @@ class Submissions:
 
     def _enqueue(self, late: LateCommands) -> None:
         if self.waiting_bytes >= WAITING_BYTES_MAX:
-            raise Overloaded("too many submissions wait")
+            raise Overloaded("too many submissions are waiting to be committed")
         self._proposer.propose_late(late)
 
     def _submit_single(self, command: SubmitJobs) -> asyncio.Future[Result]:
@@ -90,22 +90,26 @@ class Submissions:
         command: SubmitJobs | SubmitMixed | SubmitLinked,
         *beside: KeyCommand | NoteJobs | AdvanceFunctions,
     ) -> asyncio.Future[Result]:
-        """A command of its own, with the keys and notes of its jobs behind it, and the steps with
-        which its only job begins. Raises as `Proposer.propose`, so does the future. Who has keys is
-        left to the dispatcher, which counts by them."""
+        """Submit a command without merging it. Errors are the same as for `Proposer.propose`.
+
+        The commands in `beside` follow it in the same entry, and carry the jobs' keys, notes or
+        initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
+        per-key limits.
+        """
         # The record of a marked request has to stand directly before the request's own command.
         may_share = not beside and self._immediate.shares_assignments and not REQUEST_MARK.get()
         if may_share and type(command) is SubmitJobs and _is_single(command):
             return self._submit_single(command)
-        said: list[Part] = [(each, None) for each in beside]
+        extra_parts: list[Part] = [(each, None) for each in beside]
         if any(isinstance(each, KeyCommand) for each in beside):
-            return self._propose(command, said)
-        return self._propose(command, [*said, *self._immediate.parts(command.groups)])
+            return self._propose(command, extra_parts)
+        return self._propose(command, [*extra_parts, *self._immediate.parts(command.groups)])
 
     def submit_calls(
         self, command: AdvanceFunctions, groups: Sequence[JobGroup]
     ) -> asyncio.Future[Result]:
-        """What functions say, and `groups` of jobs that they call by it."""
+        """Propose the progress of durable functions. `groups` are the child jobs that it
+        creates."""
         return self._propose(command, self._immediate.parts_of_calls(groups))
 
     def _propose(self, command: Command, assignments: list[Part]) -> asyncio.Future[Result]:
@@ -122,17 +126,17 @@ class Submissions:
         return caller.future
 
     def assignments(self, groups: list[JobGroup]) -> list[Part]:
-        """What shall follow the command that creates these jobs."""
+        """Return the immediate assignments that follow the command that creates these jobs."""
         return self._immediate.parts(groups)
 
 
 class _Gathered:
-    """One command in the making, and the callers that wait for a part of its result."""
+    """A command that still accepts jobs, with the callers that wait for its result."""
 
-    __slots__ = ("_bytes", "_groups", "_home", "_jobs", "_waiting", "is_closed")
+    __slots__ = ("_bytes", "_groups", "_jobs", "_owner", "_waiting", "is_closed")
 
-    def __init__(self, home: Submissions) -> None:
-        self._home = home
+    def __init__(self, owner: Submissions) -> None:
+        self._owner = owner
         self._groups: list[JobGroup] = []
         self._waiting: list[tuple[asyncio.Future[Submitted | Rejected], int, int]] = []
         self._jobs = 0
@@ -146,12 +150,12 @@ class _Gathered:
         self._jobs += count
         size = sum(map(len, group.payloads))
         self._bytes += size
-        self._home.waiting_bytes += size
+        self._owner.waiting_bytes += size
         last = self._groups[-1] if self._groups else None
-        if last is not None and _alike(last, group):
+        if last is not None and _same_options(last, group):
             last.payloads.extend(group.payloads)
         else:
-            # A copy, for what is appended to it is not its owner's.
+            # Copy the list, because other callers' payloads will be appended to it.
             self._groups.append(replace(group, payloads=list(group.payloads)))
         if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
             self.is_closed = True
@@ -160,19 +164,18 @@ class _Gathered:
     # -- what the proposer asks ------------------------------------------------------------------
 
     def parts(self) -> list[Part]:
-        """The command as it goes into the log, and what follows it; nothing is added any more."""
+        """Close the command and return it with its immediate assignments."""
         self._leave()
-        return [(SubmitJobs(self._groups), self), *self._home.assignments(self._groups)]
+        return [(SubmitJobs(self._groups), self), *self._owner.assignments(self._groups)]
 
     def booked(self, result: Result) -> None:
-        # In the next turn: what is assigned goes to workers first, as who submitted waits for an
-        # answer only, not for work.
+        # Answer in the next turn of the event loop, so that workers get their jobs first.
         asyncio.get_running_loop().call_soon(self._answer_waiting, result)
 
     def _answer_waiting(self, result: Result) -> None:
         for future, offset, count in self._waiting:
             if future.done():
-                continue  # nobody waits any more
+                continue  # The caller has stopped waiting.
             if isinstance(result, Submitted):
                 future.set_result(Submitted(result.first + offset, count))
             else:
@@ -184,11 +187,11 @@ class _Gathered:
         for future, _, _ in self._waiting:
             if not future.done():
                 future.set_exception(error)
-                future.exception()  # whoever gave up waiting must not cause a warning
+                future.exception()  # Mark it as retrieved, in case the caller has stopped waiting.
 
     def _leave(self) -> None:
         self.is_closed = True
-        self._home.waiting_bytes -= self._bytes
+        self._owner.waiting_bytes -= self._bytes
         self._bytes = 0
 
 
@@ -198,10 +201,10 @@ class _Singles:
     Each keeps its own command, because each has its own idempotency key. They share the commands
     that assign their jobs, and the workers are chosen when the entry is built."""
 
-    __slots__ = ("_bytes", "_groups", "_home", "_immediate", "_parts", "is_closed")
+    __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_parts", "is_closed")
 
-    def __init__(self, home: Submissions, immediate: ImmediateDispatch) -> None:
-        self._home = home
+    def __init__(self, owner: Submissions, immediate: ImmediateDispatch) -> None:
+        self._owner = owner
         self._immediate = immediate
         self._parts: list[Part] = []
         self._groups: list[JobGroup] = []
@@ -215,7 +218,7 @@ class _Singles:
         self._groups.append(group)
         size = len(group.payloads[0])
         self._bytes += size
-        self._home.waiting_bytes += size
+        self._owner.waiting_bytes += size
         if len(self._parts) >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
             self.is_closed = True
         return caller.future
@@ -232,12 +235,12 @@ class _Singles:
 
     def _leave(self) -> None:
         self.is_closed = True
-        self._home.waiting_bytes -= self._bytes
+        self._owner.waiting_bytes -= self._bytes
         self._bytes = 0
 
 
-def _alike(one: JobGroup, other: JobGroup) -> bool:
-    """Whether the jobs of both differ in nothing but their payloads."""
+def _same_options(one: JobGroup, other: JobGroup) -> bool:
+    """Return whether the jobs of both groups differ only in their payloads."""
     return (
         one.spec == other.spec
         and one.run_at_ms == other.run_at_ms

@@ -1,4 +1,4 @@
-"""What is on its way into the log, as far as it counts against a quota."""
+"""Reserves quota for requests whose commands are not applied yet."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 
 class Quota(NamedTuple):
-    """What a request takes of one. `room` says how many more the state has room for, and raises if
-    they are fewer than `wanted`."""
+    """A request's demand on one quota. `room` returns the free capacity according to the state, and
+    raises an exception if that is less than `wanted`."""
 
     name: str
     wanted: int
@@ -18,9 +18,11 @@ class Quota(NamedTuple):
 
 
 class UnderWay:
-    """What requests on their way into the log take of quotas, as the state does not count it yet.
-    Where there is not room for all, later ones wait until earlier ones are in the state. Each takes
-    all of its quotas or none, so that no two wait for each other."""
+    """Tracks the quota that in-flight requests have reserved, which the state does not count yet.
+
+    If a request does not fit, it waits until earlier requests are applied. A request reserves all
+    of its quotas or none, so two requests cannot deadlock.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
@@ -28,7 +30,8 @@ class UnderWay:
 
     @asynccontextmanager
     async def booked(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
-        """Who has booked something already must not wait here: he may wait for himself."""
+        """Wait for the quotas and reserve them for the block. A caller that already holds a
+        reservation must not use this, because it could wait for itself."""
         while not self.book(quotas):
             self._ended.clear()
             await self._ended.wait()
@@ -38,14 +41,14 @@ class UnderWay:
             self.end(quotas)
 
     def has_room(self, quotas: Sequence[Quota]) -> bool:
-        """False where earlier ones have to end first."""
+        """Return whether the quotas fit in addition to the current reservations."""
         for name, wanted, room in quotas:  # noqa: SIM110  (a generator would cost every job)
             if room() < self._counts.get(name, 0) + wanted:
                 return False
         return True
 
     def book(self, quotas: Sequence[Quota]) -> bool:
-        """If it `has_room`."""
+        """Reserve the quotas if they all fit, and return whether they did."""
         if not self.has_room(quotas):
             return False
         for name, wanted, _ in quotas:
@@ -53,7 +56,7 @@ class UnderWay:
         return True
 
     def end(self, quotas: Sequence[Quota]) -> None:
-        """Of what was booked."""
+        """Release a reservation."""
         for name, wanted, _ in quotas:
             if left := self._counts.pop(name, 0) - wanted:
                 self._counts[name] = left

@@ -1,4 +1,4 @@
-"""Callers that wait for a job or workflow to end (`GET /v1/jobs/{id}?wait=`)."""
+"""Wakes requests that wait for a job or workflow to end (`GET /v1/jobs/{id}?wait=`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster.raft_state import RaftState
 
 
 class Watcher(Protocol):
-    """A future, or something that is told like one."""
+    """A future, or an object with the same two methods."""
 
     def done(self) -> bool: ...
     def set_result(self, result: None, /) -> None: ...
@@ -29,11 +29,13 @@ class Waiters:
         raft.on_restored(self._on_restored)
 
     async def finished(self, job_id: int, timeout_s: float) -> bool:
-        """True once the job is not live; at once if it already is not. False when time is up."""
+        """Wait for a job to end. Return True if it has ended or is unknown, and False on
+        timeout."""
         return job_id not in self._raft.state.tables.jobs or await self._ended(job_id, timeout_s)
 
     def watch(self, job_id: int, watcher: Watcher) -> None:
-        """Tells `watcher` once when this live job ends. Unlike `finished`, it needs no task."""
+        """Notify `watcher` once when this unfinished job ends. Unlike `finished`, this needs no
+        task."""
         self._waiting.setdefault(job_id, set()).add(watcher)
 
     def unwatch(self, job_id: int, watcher: Watcher) -> None:
@@ -44,13 +46,14 @@ class Waiters:
                 del self._waiting[job_id]
 
     async def workflow_over(self, workflow_id: int, timeout_s: float) -> bool:
-        """The same for a workflow, whose id is that of no job."""
+        """Wait for a workflow to end, and return False on timeout. Its id never equals a job's
+        id."""
         if is_over(self._raft.state, workflow_id):
             return True
         return await self._ended(workflow_id, timeout_s)
 
     async def granted(self, name: str, owner: str, ticket: int, timeout_s: float) -> bool:
-        """Whether this owner got the lock that it waits for with this ticket."""
+        """Wait until `owner` holds the lock or its ticket is resolved. Return False on timeout."""
         locks = self._raft.state.tables.locks.by_name
         if (row := locks.get(name)) is not None and row.find(owner) is not None:
             return True
@@ -60,8 +63,10 @@ class Waiters:
         return await self.signalled((job_id,), timeout_s)
 
     async def signalled(self, ids: Sequence[int], timeout_s: float) -> bool:
-        """True once one of these ids is that of a finished job, or is in `Effects.others_ended`.
-        It may also be True after a snapshot was installed, so the caller checks the state."""
+        """Wait until one of these ids finishes as a job or appears in `Effects.others_ended`.
+
+        Returns False on timeout. Installing a snapshot may also return True, so check the state.
+        """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         sets = {each: self._waiting.setdefault(each, set()) for each in ids}
         for waiting in sets.values():
@@ -74,7 +79,7 @@ class Waiters:
         finally:
             for each, waiting in sets.items():
                 waiting.discard(future)
-                # Others may wait for the job's next life by now: theirs is another set.
+                # If the job was retried, its new waiters are in a different set, which must stay.
                 if not waiting and self._waiting.get(each) is waiting:
                     del self._waiting[each]
         return True

@@ -1,7 +1,7 @@
-"""Looks ahead for the API: first occurrences, previews, ranges to backfill, what a pause skipped.
+"""Computes schedule occurrences for the API: first runs, previews, backfills and resumes.
 
-Runs on any node, decides nothing and remembers nothing. A plan may name thousands of instants, so
-every walk lets the loop run in between.
+The planner runs on any node and keeps no state. A plan may have thousands of occurrences, so every
+search yields to the event loop.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ from cluster.policy.timing import (
 from cluster.policy.timing.catchup import Decision, passed
 from cluster.raft_state import RaftState
 
-STEPS_MAX = 200_000  # of one question; a plan that omits more than this in a row has a strange one
+STEPS_MAX = 200_000  # The most search steps for one request.
 
 
 class Planner:
-    """All times are epoch ms."""
+    """Answers questions about a schedule's occurrences. All times are epoch milliseconds."""
 
     def __init__(self, raft: RaftState, clock: Clock) -> None:
         self._raft = raft
         self._clock = clock
-        self._searching = asyncio.Lock()  # several threads that calculate keep the loop waiting
+        # One thread at a time, or they would starve the event loop.
+        self._searching = asyncio.Lock()
 
     @property
     def calendars(self) -> Calendars:
@@ -44,21 +45,21 @@ class Planner:
 
     @property
     def now_ms(self) -> int:
-        """Replicated time may be ahead of this node's clock, and nothing is planned before it."""
+        """The later of this node's clock and the replicated time."""
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
     async def plan_put(
         self, plan: Plan, schedule_id: str, now_ms: int
     ) -> tuple[Plan, Occurrence | None]:
-        """The plan as it is to be stored, and its first occurrence after `now_ms`.
+        """Validate a plan. Return the form to store, and its first occurrence after `now_ms`.
 
-        Raises TimingError for a plan that makes no sense. That exceptions or windows leave nothing
-        of it may take seconds to see, which the loop, where heartbeats leave, does not have.
-        Raises NotLeader if time was set back meanwhile."""
-        await asyncio.sleep(0)  # a plan of tens of thousands of times has taken the caller long
+        A plan with exceptions or windows can take seconds to check, so that runs in a thread.
+        Raises TimingError for an invalid plan, and NotLeader if the time was set back meanwhile.
+        """
+        await asyncio.sleep(0)  # The caller may have spent a long time parsing a large plan.
         if not may_omit(plan):
             return _put(plan, schedule_id, now_ms, self.calendars)
-        with self._in_one_time():
+        with self._unless_time_set_back():
             async with self._searching:
                 return await asyncio.to_thread(_put, plan, schedule_id, now_ms, self.calendars)
 
@@ -81,7 +82,8 @@ class Planner:
     async def nominals(
         self, plan: Plan, schedule_id: str, from_ms: int, until_ms: int, count_max: int
     ) -> tuple[list[int], bool]:
-        """The occurrences of [from, until), at most so many, and whether these are all."""
+        """Return up to `count_max` occurrences in [from_ms, until_ms), and whether these are
+        all."""
         slices, found = Slices(self._clock), list[int]()
         coming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
         for steps, what in enumerate(coming):
@@ -97,16 +99,17 @@ class Planner:
     async def resume(
         self, plan: Plan, schedule_id: str, accounted_ms: int, now_ms: int
     ) -> Decision:
-        """What a pause skipped since `accounted_ms` (0: the pause skipped nothing known), and what
-        comes next. Raises NotLeader if time was set back meanwhile."""
+        """Return the occurrences that a pause skipped since `accounted_ms` (none if that is 0), and
+        the next occurrence. Raises NotLeader if the time was set back meanwhile."""
         since_ms = accounted_ms or now_ms
         work = passed(plan, schedule_id, since_ms, now_ms, self.calendars)
-        with self._in_one_time():
+        with self._unless_time_set_back():
             return await Slices(self._clock).run(work)
 
     @contextmanager
-    def _in_one_time(self) -> Iterator[None]:
-        """What comes after a moment of the wrong time would leave out all that is due before it."""
+    def _unless_time_set_back(self) -> Iterator[None]:
+        """Raise NotLeader if the time is set back during the block. A result that was computed from
+        the wrong time would skip occurrences."""
         setbacks = self._raft.state.setbacks
         yield
         if self._raft.state.setbacks != setbacks:

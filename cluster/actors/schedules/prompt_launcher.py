@@ -1,9 +1,8 @@
-"""The short way from a schedule's time to its run: one log entry lets the time pass, launches what
-is due and gives it to a worker.
+"""The fast path for schedules: one log entry advances the time, launches a run and assigns it.
 
-Called when time is about to pass in the log. What takes long to decide, and a crowd of schedules
-that are due together, are left to the scheduler, which hears of them when their time has come. So
-nothing depends on this: a launch that is refused or lost is still due.
+The timekeeper calls this just before it advances the time. Slow decisions, and large numbers of
+schedules that are due together, are left to the scheduler. Correctness does not depend on this
+module, because a schedule whose launch fails stays due.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from cluster.policy.timing.catchup import COUNTED_MAX, Decision
 from cluster.raft_state import RaftState
 
 TOGETHER_MAX = 32
-STEPS_MAX = 50  # of one schedule; a calendar with many holidays in a row may take thousands
+STEPS_MAX = 50  # Search steps per schedule. A calendar with many holidays may need thousands.
 
 
 class PromptLauncher:
-    """Makes the commands that the leader's timekeeper proposes."""
+    """Proposes the launches of due schedules together with the timekeeper's entry."""
 
     def __init__(
         self, raft: RaftState, proposer: Proposer, clock: Clock, immediate: ImmediateDispatch
@@ -31,10 +30,10 @@ class PromptLauncher:
         self._proposer = proposer
         self._clock = clock
         self._immediate = immediate
-        self._tried: set[tuple[str, int]] = set()  # when time was to pass last
+        self._tried: set[tuple[str, int]] = set()  # The launches that were tried at the last tick.
 
     def launch(self) -> None:
-        """Propose the commands that go into the entry that lets time pass."""
+        """Propose the launches for the entry that advances the time."""
         state = self._raft.state
         now_ms = max(self._clock.now_ms(), state.now_ms)
         before, self._tried = self._tried, set()
@@ -44,7 +43,7 @@ class PromptLauncher:
                 continue
             self._tried.add((row.id, row.next_fire_ms))
             if (row.id, row.next_fire_ms) in before:
-                continue  # the log is slow, or has refused it: it is the scheduler's now
+                continue  # The last try is slow or was rejected. Leave it to the scheduler.
             decision = self._decided(row, now_ms)
             if decision is None:
                 continue
@@ -68,9 +67,9 @@ class PromptLauncher:
             decision: Decision = done.value
             return decision
         except (ValueError, ArithmeticError, LookupError):
-            pass  # the scheduler meets it, too, and says what it is
+            pass  # The scheduler hits the same error and logs it.
         return None
 
     def _starts(self, row: ScheduleRow) -> bool:
-        """Whether nothing stands in the way of its next run."""
+        """Return whether the overlap policy lets the schedule's next run start at once."""
         return row.overlap == "allow_all" or row.id not in self._raft.state.tables.runs

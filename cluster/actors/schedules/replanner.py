@@ -1,9 +1,9 @@
-"""Plans schedules anew when what their plans were computed with has changed: releases, calendars or
-the time itself, if it was set back.
+"""A leader duty that recomputes schedules' fire times when their inputs change.
 
-A leader duty. The state says which releases and which versions of calendars all plans rest on; a
-leader that has others looks at the schedules they concern and commits what differs. So it is
-finished by whoever leads, and a failover between equal nodes computes nothing.
+The inputs are the time zone and cron libraries ("releases"), the calendars, and the time itself if
+it was set back. The state records the versions that all plans are based on. A leader with other
+versions recomputes the affected schedules. So any leader can finish the work, and a failover
+between identical nodes computes nothing.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.replanner")
 
 RETRY_S = 0.5
-# Who computed a plan from the old days, just before they changed, has committed it by then.
+# By then, any plan that was computed just before a calendar changed has been committed.
 SECOND_LOOK_S = 6.0
 CHUNK_SCHEDULES = 200
 IN_FLIGHT_MAX = 400
@@ -39,7 +39,7 @@ TIME_REASON = "time_set_back"
 
 
 class Replanner(Actor):
-    """What there is to do is read from the state."""
+    """The actor that replans schedules. It reads its work from the state."""
 
     name = "replanner"
 
@@ -69,12 +69,12 @@ class Replanner(Actor):
 
     async def receive(self, message: Any) -> None:
         try:
-            while self._raft.state.astray:  # whatever is changed meanwhile stays so
-                await self._find_astray()
+            while self._raft.state.astray:  # Schedules that changed during a pass stay in this set.
+                await self._replan_after_setback()
             while (change := self._change()) is not None:
                 await self._follow(change)
         except (NotLeader, OutcomeUnknown, Overloaded):
-            # Refused or lost does not mean deposed; if it does, the next leader goes on.
+            # This node may still lead, so retry. Otherwise the next leader continues.
             asyncio.get_running_loop().call_later(RETRY_S, self._wake)
 
     def _basis(self) -> Basis:
@@ -82,7 +82,8 @@ class Replanner(Actor):
         return Basis.of(self._releases, {row.name: row.version for row in rows})
 
     def _change(self) -> Change | None:
-        """The calendars and releases that all plans have to follow; None if they do already."""
+        """Return how calendars and libraries differ from the plans' basis, or None if they do
+        not."""
         known = self._raft.state.releases
         basis = self._basis()
         return None if known == basis.text else Change.between(Basis.read(known), basis)
@@ -105,8 +106,8 @@ class Replanner(Actor):
 
     # -- after time was set back -----------------------------------------------------------------
 
-    async def _find_astray(self) -> None:
-        """The next occurrence of schedules that had gone ahead with time."""
+    async def _replan_after_setback(self) -> None:
+        """Recompute the next occurrence of schedules that had advanced with the wrong time."""
         state, slices, found = self._raft.state, Slices(self._clock), 0
         for schedule_id in list(state.astray):
             row = state.tables.schedules.get(schedule_id)
@@ -121,13 +122,13 @@ class Replanner(Actor):
             if (row.version, row.next_fire_ms) == known and schedule_id in state.astray:
                 await self._propose(_replanning(row, following, TIME_REASON))
                 found += 1
-        await self._answers()
+        await self._await_proposals()
         log.warning("planned %d schedules anew, as time was set back", found)
 
     # -- one pass over all schedules -------------------------------------------------------------
 
     async def _replan_all(self, change: Change) -> int:
-        """How many schedules the change concerns."""
+        """Replan all schedules that the change affects, and return their number."""
         slices, looked_at, due = Slices(self._clock), 0, list[str]()
         for schedule_id in self._ids(change):
             await slices.step()
@@ -137,14 +138,15 @@ class Replanner(Actor):
                 if not await self._replan(row, change, slices):
                     due.append(schedule_id)
         while due:
-            await asyncio.sleep(RETRY_S)  # the scheduler launches them, perhaps with old days
+            # The scheduler launches these, perhaps with the old calendar.
+            await asyncio.sleep(RETRY_S)
             rows = [row for schedule_id in due if (row := self._row(schedule_id)) is not None]
             due = [row.id for row in rows if not await self._replan(row, change, slices)]
-        await self._answers()
+        await self._await_proposals()
         return looked_at
 
     def _ids(self, change: Change) -> Iterator[str]:
-        """The schedules that the change may concern, while others come and go."""
+        """Yield the ids of schedules that the change may affect. Tolerates concurrent changes."""
         tables = self._raft.state.tables
         if not (change.tzdata or change.cron):
             rows = [tables.calendars[name] for name in sorted(change.calendars)]
@@ -160,12 +162,13 @@ class Replanner(Actor):
             last = chunk[-1]
 
     def _row(self, schedule_id: str) -> ScheduleRow | None:
-        """None for one that plans nothing."""
+        """Return the schedule, or None if it is gone or has no next fire time."""
         row = self._raft.state.tables.schedules.get(schedule_id)
         return row if row is not None and row.next_fire_ms else None
 
     async def _replan(self, row: ScheduleRow, change: Change, slices: Slices) -> bool:
-        """False when it is due: what comes next is computed when it is launched."""
+        """Replan one schedule. Return False if it is due or has changed, and must be tried
+        again."""
         if row.id in self._raft.state.due_schedules:
             return False
         known = (row.version, row.next_fire_ms, row.next_nominal_ms)
@@ -177,7 +180,7 @@ class Replanner(Actor):
             return True
         now = self._row(row.id)
         if now is None or (now.version, now.next_fire_ms, now.next_nominal_ms) != known:
-            return now is None  # it was launched or changed meanwhile: look again
+            return now is None  # It was launched or changed meanwhile.
         command = _replanning(row, following, change.reason)
         if (command.next_fire_ms, command.next_nominal_ms) != known[1:]:
             await self._propose(command)
@@ -192,11 +195,11 @@ class Replanner(Actor):
         self._in_flight.append(self._proposer.propose(command))
         self._replanned += 1
         if len(self._in_flight) >= IN_FLIGHT_MAX:
-            await self._answers()
+            await self._await_proposals()
 
-    async def _answers(self) -> None:
-        """Raises what the proposals raise: then all of it is done again, which changes nothing
-        where it was done."""
+    async def _await_proposals(self) -> None:
+        """Await the proposals in flight. After an error the whole pass is repeated, which is
+        harmless."""
         in_flight, self._in_flight = self._in_flight, []
         await asyncio.gather(*in_flight)
 

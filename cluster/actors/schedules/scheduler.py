@@ -1,11 +1,11 @@
-"""Launches due schedules: what is due, what is too late and what comes next, as one decision.
+"""A leader duty that launches due schedules.
 
-A leader duty. Time arithmetic happens in `policy.timing`, the machine compares and sets on the
-expected fire time, so an occurrence is launched once, whoever proposes it and however often.
+One decision covers which occurrences run, which are missed, and which comes next. `policy.timing`
+does the time arithmetic. The state machine does a compare-and-set on the expected fire time, so
+each occurrence is launched once, however often it is proposed.
 
-Ten thousand schedules may be due in the same second, and one of them may have missed a month of
-minutes. So work is done in slices, few launches are in flight at a time, and whoever takes long
-waits until everybody else is launched.
+Ten thousand schedules may be due at once, and one may have missed a month of runs. So the work is
+time-sliced, the launches in flight are limited, and slow decisions are finished last.
 """
 
 from __future__ import annotations
@@ -39,17 +39,18 @@ log = logging.getLogger("quorate.scheduler")
 NO_ROOM = "quota"
 
 RETRY_S = 0.2
-PORTION_MAX = 400  # launches that share a proposal; applying so many takes a few milliseconds
-IN_FLIGHT_MAX = 2 * PORTION_MAX  # one portion is decided and encoded while another one commits
-TURN_STEPS = 200  # of one schedule, before the others have theirs
-# All schedules that are due share so many steps, so that after a long outage thousands of them are
-# back within seconds. Counts that would take longer are then lower bounds.
+PORTION_MAX = 400  # Launches per proposal. Applying this many takes a few milliseconds.
+IN_FLIGHT_MAX = 2 * PORTION_MAX  # One batch is prepared while another commits.
+TURN_STEPS = 200  # Search steps for one schedule before the next gets its turn.
+# All due schedules share this budget of search steps, so that thousands recover within seconds
+# after a long outage. Counts of missed runs that exceed it are lower bounds.
 STEPS_SHARED = 1_000_000
 STEPS_MIN = 200
 
 
 class Case(NamedTuple):
-    """A schedule that is due, as it was when its decision was begun."""
+    """A decision in progress for a due schedule, with the version and fire time that it is based
+    on."""
 
     schedule_id: str
     version: int
@@ -58,7 +59,7 @@ class Case(NamedTuple):
 
 
 class Scheduler(Actor):
-    """What is due is read from the state and kept in order."""
+    """The actor that launches due schedules, in the order in which they became due."""
 
     name = "scheduler"
 
@@ -67,7 +68,7 @@ class Scheduler(Actor):
         self._raft = raft
         self._proposer = proposer
         self._clock = clock
-        # In a plain dict, whoever takes the first entry passes by all that were taken before.
+        # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._due: OrderedDict[str, None] = OrderedDict()
         self._long: deque[Case] = deque()
         self._portion: dict[str, FireSchedule] = {}  # decided, not proposed yet
@@ -75,7 +76,7 @@ class Scheduler(Actor):
         raft.on_effects(self._on_effects, "schedules_due")
 
     async def on_start(self) -> None:
-        """A predecessor may have died between the timer and the launch."""
+        """Load the due schedules, which the previous leader may not have launched."""
         self._in_flight.clear()
         self._portion.clear()
         self._long.clear()
@@ -84,7 +85,7 @@ class Scheduler(Actor):
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._active and effects.schedules_due:
-            still_due = self._raft.state.due_schedules  # not if the same entry launched it
+            still_due = self._raft.state.due_schedules  # The same entry may have launched some.
             due = [each for each, _ in effects.schedules_due if each in still_due]
             self._due.update(dict.fromkeys(due))
             if due:
@@ -96,7 +97,8 @@ class Scheduler(Actor):
             self.tell(None)
 
     def _enqueue_later(self, schedule_ids: Iterable[str]) -> None:
-        """Refused or lost does not mean deposed; if it does, the next leader looks in on_start."""
+        """Retry these schedules later. After a failover, the next leader finds them in
+        `on_start`."""
         asyncio.get_running_loop().call_later(RETRY_S, self._enqueue, schedule_ids)
 
     # -- deciding --------------------------------------------------------------------------------
@@ -122,7 +124,7 @@ class Scheduler(Actor):
         return Case(row.id, row.version, row.next_fire_ms, work)
 
     def _due_row(self, schedule_id: str) -> ScheduleRow | None:
-        """None if it is paused, gone, or planned anew and not due."""
+        """Return the schedule if it is still due, and otherwise None."""
         state = self._raft.state
         return (
             state.tables.schedules.get(schedule_id) if schedule_id in state.due_schedules else None
@@ -140,8 +142,8 @@ class Scheduler(Actor):
             await slices.step()
             self._launch(case, done.value, "")
         except (ValueError, ArithmeticError, LookupError) as error:
-            # A TimingError, or a bug. Launch this one and plan none: raising would take down every
-            # leader in turn.
+            # A TimingError or a bug. Launch this run and end the schedule, because raising would
+            # crash every leader in turn.
             log.error("schedule %s ends: %s", case.schedule_id, error)
             self._launch(case, None, f"broken: {error}")
         else:
@@ -159,7 +161,7 @@ class Scheduler(Actor):
         self._portion[row.id] = command_of(row, decision, ended)
 
     async def _propose(self) -> None:
-        """Due schedules of the same moment share a log entry and its answer."""
+        """Propose the decided launches together."""
         while sum(self._in_flight.values()) + len(self._portion) > IN_FLIGHT_MAX:
             await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
         portion, self._portion = self._portion, {}
@@ -175,7 +177,7 @@ class Scheduler(Actor):
         self._in_flight.pop(future, None)
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             future.result()
-        # Refused, lost, or the clock was set back between the decision and its entry.
+        # Retry those that are still due: the proposal failed, or the time was set back.
         due = self._raft.state.due_schedules
         again = [schedule_id for schedule_id in portion if schedule_id in due]
         if again:
@@ -185,7 +187,8 @@ class Scheduler(Actor):
 def decision_of(
     state: State, row: ScheduleRow, now_ms: int, counted_max: int
 ) -> Generator[None, None, Decision]:
-    """What becomes of the occurrences that are due by now."""
+    """Decide which due occurrences are launched or missed. If the tenant is at its job quota, they
+    are all missed."""
     nearest = (row.next_nominal_ms, row.next_fire_ms)
     days = views.calendar_days(state)
     decision = yield from decide(
@@ -199,8 +202,8 @@ def decision_of(
 
 
 def _is_full(state: State, queue: str) -> bool:
-    """Whether the tenant has as many pending jobs as it may. Runs that are due at the same moment
-    do not see each other: there are no more of them than schedules."""
+    """Return whether the queue's tenant is at its quota of pending jobs. Runs that are due together
+    do not count each other, so the quota can be exceeded slightly."""
     tenant, dot, _ = queue.partition(".")
     jobs_max = state.tables.tenants.find(tenant).jobs_max if dot else 0
     return jobs_max > 0 and access_views.pending(state, tenant) >= jobs_max

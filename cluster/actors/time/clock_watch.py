@@ -1,7 +1,7 @@
-"""Watches this node's clock: compares it with the other members' and says aloud what is wrong.
+"""Compares this node's clock with the other members' clocks, and reports problems.
 
-The guarded clock refuses a jump by itself, at the look that sees it; this actor asks the others who
-is right, so that a new leader knows at once. It runs on every node, leader or not.
+The guarded clock rejects a jump by itself. This actor asks the other members which time is right.
+It runs on every node, so that a new leader knows at once.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.resources.clock")
 
 TICK_S = 1.0
-HURRY_S = 0.05  # until a majority is known to agree, or HURRIED_MS have passed
+HURRY_S = 0.05  # The interval at startup, until a majority agrees or HURRIED_MS have passed.
 HURRIED_MS = 10_000
 ASK_S = 1.0
-SETTLE_MS = 2_000  # a leader whose clock nobody can vouch for leads all the same after this
+SETTLE_MS = 2_000  # After this time, a leader proceeds even if no majority confirms its clock.
 
 Standing = Literal["majority", "alone", "unconfirmed", "refused", "accepted"]
 Ask = Callable[[str], Awaitable[ClockAnswer]]
 
 _ENDS = {
-    "returned": "it is back",
+    "returned": "it has returned to the expected time",
     "majority": "a majority of the members' clocks agree with it",
     "steady": "it has run steadily since its jump",
     "operator": "an operator accepted it",
@@ -39,12 +39,12 @@ _ENDS = {
 
 
 class AskError(Exception):
-    """A node did not tell its clock."""
+    """Another node's clock could not be read."""
 
 
 class ClockWatch(Actor):
-    """`ask(base_url)` gets another node's answer or raises AskError. `releases`, `version` and
-    `host` are what this node tells about itself."""
+    """The actor that samples other members' clocks. `ask(base_url)` returns a node's reading or
+    raises AskError. This node reports `releases`, `version` and `host` to the others."""
 
     name = "clockwatch"
 
@@ -85,7 +85,7 @@ class ClockWatch(Actor):
         self._call_in(HURRY_S if self._in_hurry() else TICK_S, self.wake)
 
     def wake(self) -> None:
-        """Look at the clocks now."""
+        """Check the clocks now."""
         self.tell("look")
 
     def _in_hurry(self) -> bool:
@@ -101,7 +101,7 @@ class ClockWatch(Actor):
 
     async def _round(self) -> None:
         before = self._clock.read()
-        self._tell_changes()
+        self._log_changes()
         peers = self._raft.consensus.peers()
         due = self.peers.due(peers, before.elapsed_ms, self._pause_ms())
         if due:
@@ -113,12 +113,12 @@ class ClockWatch(Actor):
         since_ms = guard.refused_at_ms if guard.is_refusing else 0
         votes = self.peers.votes(self._raft.node_id, voters, self._clock.elapsed_ms(), since_ms)
         self._clock.consult(votes)
-        self._tell_changes()
+        self._log_changes()
         self._watch_replicated_time()
         self._watch_releases()
 
     def _pause_ms(self) -> int:
-        """Between two questions to the same peer."""
+        """Return the interval between two requests to the same peer."""
         guard = self._clock.guard
         if self._in_hurry():
             return round(HURRY_S * 1000)
@@ -138,10 +138,10 @@ class ClockWatch(Actor):
 
     # -- what is wrong ---------------------------------------------------------------------------
 
-    def _tell_changes(self) -> None:
+    def _log_changes(self) -> None:
         for change in self._clock.changes():
             level = logging.ERROR if change.kind in ("refused", "outvoted") else logging.WARNING
-            log.log(level, _sentence(change))
+            log.log(level, _describe_change(change))
 
     def _watch_replicated_time(self) -> None:
         ahead_ms, bound_ms = self.replicated_ahead_ms(), self._clock.guard.bound_ms
@@ -170,8 +170,8 @@ class ClockWatch(Actor):
     # -- leading ---------------------------------------------------------------------------------
 
     def may_lead(self) -> bool:
-        """Whether time may be stamped into the log: a majority vouches for this clock, there is
-        nobody to ask, or nobody who answered in time."""
+        """Return whether this node may write its time into the log. It may if a majority confirms
+        its clock, if there is no other clock, or after waiting for SETTLE_MS."""
         if self._clock.guard.is_vouched or self._is_alone():
             return True
         now_ms = self._clock.elapsed_ms()
@@ -187,7 +187,7 @@ class ClockWatch(Actor):
     # -- facts -----------------------------------------------------------------------------------
 
     def answer(self) -> ClockAnswer:
-        """The reading that another node asked for."""
+        """Return this node's clock reading for another node."""
         reading = self._clock.read()
         return ClockAnswer(
             node_id=self._raft.node_id,
@@ -202,13 +202,14 @@ class ClockWatch(Actor):
         )
 
     def accept(self) -> bool:
-        """The operator says that this node's wall clock is right; False when it was not refused."""
+        """Accept the wall clock on an operator's request. Return False if it was not being
+        refused."""
         accepted = self._clock.accept()
-        self._tell_changes()
+        self._log_changes()
         return accepted
 
     def gauges(self) -> dict[str, float]:
-        """For `/metrics`."""
+        """Return the clock gauges for `/metrics`."""
         off_ms = self._clock.read().off_ms
         return {
             "clock_refused": self.is_refusing,
@@ -231,8 +232,14 @@ class ClockWatch(Actor):
 
     @property
     def standing(self) -> Standing:
-        """How this node's time came about: alone, majority (agrees), refused (the wall clock is),
-        accepted (by an operator, against the majority) or unconfirmed."""
+        """The status of this node's clock.
+
+        * `alone`: there is no other clock to compare with.
+        * `majority`: a majority of the clocks agree with it.
+        * `refused`: the wall clock is considered wrong and is not used.
+        * `accepted`: an operator accepted it against the majority.
+        * `unconfirmed`: none of the above applies.
+        """
         guard = self._clock.guard
         if guard.is_refusing:
             return "refused"
@@ -243,24 +250,25 @@ class ClockWatch(Actor):
         return "majority" if guard.is_vouched else "unconfirmed"
 
     def is_beyond_doubt(self) -> bool:
-        """Whether this node's wall clock agrees with all that are known, and with elapsed time."""
+        """Return whether the wall clock is steady and agrees with every known member's clock."""
         if self.standing not in ("majority", "alone") or self._clock.trust() is not Trust.STEADY:
             return False
         return all(abs(skew_s) * 1000 <= self.bound_ms for skew_s in self.skews_s().values())
 
     def replicated_ahead_ms(self) -> int:
-        """How far the cluster's time is ahead of this node's; 0 when it is behind, as it should."""
+        """Return how far the replicated time is ahead of this node's clock. Normally this is 0."""
         return max(0, self._raft.state.now_ms - self._clock.now_ms())
 
     def skews_s(self) -> dict[str, float]:
-        """How far the wall clock of each other member is ahead of this node's."""
+        """Return how many seconds each other member's wall clock is ahead of this node's."""
         reading = self._clock.read()
         own_ms = reading.wall_ms - reading.elapsed_ms
         known = self.peers.all().items()
         return {peer_id: (peer.base_ms - own_ms) / 1000 for peer_id, peer in known}
 
     def differing_releases(self) -> dict[str, str]:
-        """Releases of other members that compute schedules with other data than this node."""
+        """Return the members whose time zone or cron libraries differ from this node's, with their
+        versions."""
         return {
             peer_id: known.answer.releases
             for peer_id, known in self.peers.all().items()
@@ -268,16 +276,19 @@ class ClockWatch(Actor):
         }
 
     def warnings(self) -> list[str]:
-        """What an operator should know, one sentence each."""
+        """Return the current warnings for operators."""
         found = []
         off_ms, guard = self._clock.read().off_ms, self._clock.guard
         if guard.is_refusing:
             found.append(
-                f"the wall clock of this node is {_seconds(off_ms)} off and refused: correct it, "
-                "or `quorate cluster clock --accept` if it is right"
+                f"the wall clock of this node is {_seconds(off_ms)} off and refused: "
+                "correct it, or run `quorate cluster clock --accept` if it is right"
             )
         if guard.is_accepted:
-            found.append("the clock of this node was accepted against the majority's")
+            found.append(
+                "the clock of this node was accepted against the majority's: it differs from "
+                "the other members' clocks, so check which is right"
+            )
         ahead_ms = self.replicated_ahead_ms()
         if ahead_ms > guard.bound_ms:
             found.append(_ahead(ahead_ms))
@@ -297,16 +308,18 @@ def _ahead(ahead_ms: int) -> str:
     )
 
 
-def _sentence(change: Change) -> str:
+def _describe_change(change: Change) -> str:
     if change.kind == "refused":
         return (
-            f"the wall clock jumped by {_seconds(change.off_ms)}: refused, time runs on without "
-            "it; `quorate cluster clock --accept` follows it"
+            f"the wall clock jumped by {_seconds(change.off_ms)}: refused, so this node "
+            "keeps time with its monotonic clock; if the new time is right, run `quorate "
+            "cluster clock --accept`"
         )
     if change.kind == "outvoted":
         return (
-            f"the wall clock is {_seconds(change.off_ms)} off those of a majority: refused, this "
-            f"node runs at their time (moved by {_seconds(change.moved_ms)})"
+            f"the wall clock is {_seconds(change.off_ms)} off those of a majority: "
+            "refused, so this node uses the majority's time (moved by "
+            f"{_seconds(change.moved_ms)})"
         )
     return (
         f"the wall clock is followed again, {_ENDS[change.kind]}; time moved by "

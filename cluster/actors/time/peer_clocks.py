@@ -1,8 +1,9 @@
-"""What this node knows of the other members' clocks.
+"""Keeps samples of the other members' clocks.
 
-A sample is one question over HTTP: the other's wall clock against the middle of the round trip
-here. It is kept as a base (see `cluster/clock/guard.py`), which stays right when this node's own
-wall clock jumps. A slow answer says too little about when it was given and is thrown away.
+A sample is one HTTP request, which compares the peer's wall clock with the midpoint of the round
+trip. It is stored as an offset from this node's elapsed time (a "base", see
+`cluster/clock/guard.py`), so it stays valid if the local wall clock jumps. Slow responses are too
+imprecise and are discarded.
 """
 
 from __future__ import annotations
@@ -15,16 +16,19 @@ import msgspec
 from cluster.clock import Trust, Votes
 from cluster.consensus import PeerStatus
 
-SAMPLE_MS = 10_000  # between two questions to a peer
-RETRY_MS = 1_000  # when the last one brought nothing, or a clock is in doubt
-FRESH_MS = 35_000  # three lost answers
+SAMPLE_MS = 10_000  # The interval between requests to a peer.
+RETRY_MS = 1_000  # The interval after a failed request, or while a clock is in doubt.
+FRESH_MS = 35_000  # A sample stays valid through three lost responses.
 ROUND_TRIP_MS_MAX = 1_000
 
 
 class ClockAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node says about itself when another one asks. `now_ms` is the time that it runs at,
-    `releases` what its plans of schedules are computed with, `host` whose clock it reads and
-    `trust` how well elapsed time speaks for that; older releases say none of these, nor `marks`."""
+    """A node's response to a clock request.
+
+    `now_ms` is the time that the node uses. `releases` names the library versions with which it
+    computes schedules. `host` identifies its machine, and `trust` rates how steady its clock has
+    been. Older releases omit the last fields.
+    """
 
     node_id: str
     wall_ms: int
@@ -45,7 +49,7 @@ class ClockAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass
 class PeerClock:
-    """One other member. `taken_ms` and `asked_ms` are on this node's elapsed clock."""
+    """The latest sample of one member's clock. `taken_ms` is on this node's elapsed clock."""
 
     answer: ClockAnswer
     base_ms: int
@@ -65,7 +69,8 @@ class PeerClocks:
     def due(
         self, peers: Iterable[PeerStatus], elapsed_ms: int, pause_ms: int = SAMPLE_MS
     ) -> list[PeerStatus]:
-        """The members to ask now. A member that was never reached waits no longer than RETRY_MS."""
+        """Return the members to sample now. A member without a recent sample is due after
+        RETRY_MS."""
         found = []
         for peer in peers:
             known = self._known.get(peer.id)
@@ -81,7 +86,7 @@ class PeerClocks:
         self._asked_ms[peer_id] = elapsed_ms
 
     def answered(self, peer_id: str, answer: ClockAnswer, sent_ms: int, got_ms: int) -> None:
-        """Take a sample, unless it was slow or another node answered."""
+        """Record a sample, unless the response was slow or came from a different node."""
         round_trip_ms = got_ms - sent_ms
         if answer.node_id != peer_id or not 0 <= round_trip_ms <= self._round_trip_ms_max:
             return
@@ -89,17 +94,17 @@ class PeerClocks:
         self._known[peer_id] = PeerClock(answer, base_ms, round_trip_ms, got_ms)
 
     def keep(self, ids: Iterable[str]) -> None:
-        """Forget who is no member any more."""
+        """Drop the samples of all nodes that are not in `ids`."""
         members = set(ids)
-        for book in (self._known, self._asked_ms):
-            for peer_id in [known for known in book if known not in members]:
-                del book[peer_id]
+        for table in (self._known, self._asked_ms):
+            for peer_id in [known for known in table if known not in members]:
+                del table[peer_id]
 
     def votes(
         self, node_id: str, voters: tuple[str, ...], elapsed_ms: int, since_ms: int = 0
     ) -> Votes:
-        """The clocks that count: read lately, and asked at `since_ms` or later. Nodes that share a
-        host share its clock, which has one vote: the latest reading of it."""
+        """Return the votes of voters' recent samples that were requested at `since_ms` or later.
+        Nodes on one host share a clock, so only their latest sample counts."""
         hosts = {self._host_of(peer_id, node_id) for peer_id in voters}
         own = self._host_of(node_id, node_id)
         fresh = {
@@ -119,14 +124,14 @@ class PeerClocks:
         )
 
     def _host_of(self, peer_id: str, node_id: str) -> str:
-        """Whoever does not say where it runs counts as a host of its own."""
+        """Return a node's host. A node that reports no host counts as a separate host."""
         if peer_id == node_id:
             return self._host or node_id
         known = self._known.get(peer_id)
         return (known.answer.host if known is not None else "") or peer_id
 
     def is_one_host(self, node_id: str, voters: Sequence[str]) -> bool:
-        """Whether all voters read this node's clock."""
+        """Return whether all voters run on this node's host, and so share its clock."""
         own = self._host_of(node_id, node_id)
         return bool(voters) and all(self._host_of(each, node_id) == own for each in voters)
 

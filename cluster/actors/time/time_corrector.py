@@ -1,8 +1,8 @@
-"""Sets the cluster's time back when it has run ahead of the true one. A leader duty.
+"""A leader duty that sets the replicated time back when it is ahead of the real time.
 
-Time runs ahead when clocks were wrong for so long that they were followed, or while nodes started.
-Until the true time has caught up nothing would become due. What setting it back means for jobs and
-schedules stands in `machine/setback`; here is decided when it is done without asking anybody.
+This happens after the cluster has followed a wrong clock. Nothing would become due until the real
+time has caught up. `machine/setback` defines the effect on jobs and schedules. This module decides
+when the correction is safe without an operator.
 """
 
 from __future__ import annotations
@@ -28,14 +28,16 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.resources.clock")
 
 LOOK_S = 1.0
-AHEAD_MS_MIN = 60_000  # less than this has passed before anybody notices
-WRONG_MS_MAX = 3_600_000  # what ran for longer at a wrong time, somebody should look at first
+AHEAD_MS_MIN = 60_000  # A smaller difference is simply waited out.
+WRONG_MS_MAX = 3_600_000  # If the time was wrong for longer, an operator must decide.
 
 
 class Setback(NamedTuple):
-    """What setting time back by `ahead_ms` does, or would do; 0: it is right, as far as clocks are
-    compared. `since_ms`: when it went wrong, 0 if nobody knows.
-    Of jobs: those that became due by the wrong time alone, and those that keep their delay."""
+    """The effect of setting the time back by `ahead_ms`, which is 0 if the time is right.
+
+    `since_ms` is when the time went wrong, or 0 if unknown. `jobs_waiting_again` became due only
+    because of the wrong time. `jobs_moved` are shifted so that they keep their delay.
+    """
 
     from_ms: int
     to_ms: int
@@ -48,7 +50,7 @@ class Setback(NamedTuple):
 
 
 class TimeCorrector(Actor):
-    """Looks every second."""
+    """The actor that checks every second whether the replicated time must be set back."""
 
     name = "timecorrector"
 
@@ -73,8 +75,8 @@ class TimeCorrector(Actor):
         self._call_in(LOOK_S, self.tell, "look")
 
     def _is_safe(self) -> bool:
-        """Whether nobody need be asked: all clocks agree, they are known to be steady, and the log
-        shows a leap into a wrong time that lasted for a short while."""
+        """Return whether an automatic correction is safe: all clocks agree and are steady, and the
+        log shows a jump to a wrong time that has not lasted long."""
         state, ahead_ms = self._raft.state, self._clocks.replicated_ahead_ms()
         if ahead_ms <= max(AHEAD_MS_MIN, self._clocks.bound_ms) or state.level < REPAIRS:
             return False
@@ -89,9 +91,8 @@ class TimeCorrector(Actor):
     # -- by hand ---------------------------------------------------------------------------------
 
     async def correct(self, *, is_trial: bool = False) -> Setback:
-        """Follows this node's wall clock, and sets the cluster's time back to it if that is ahead.
-
-        Raises what a proposal raises."""
+        """Accept this node's wall clock, and set the replicated time back to it if that is ahead.
+        `is_trial` only reports the effect. Raises the same errors as `Proposer.propose`."""
         if not is_trial:
             self._clocks.accept()
         state, to_ms = self._raft.state, self._clocks.read().wall_ms

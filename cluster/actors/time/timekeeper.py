@@ -1,6 +1,6 @@
-"""Lets replicated time pass: proposes an empty batch when the next timer is due.
+"""A leader duty that advances the replicated time, by proposing an empty batch when a timer is due.
 
-Sleeps exactly until then; an idle cluster writes nothing. A leader duty.
+An idle cluster without due timers writes nothing.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from cluster.clock import Clock
 from cluster.machine.effects import Effects
 from cluster.raft_state import RaftState
 
-SLEEP_MS_MAX = 1_000  # the wall clock may be stepped meanwhile
+SLEEP_MS_MAX = 1_000  # Wake at least this often, in case the wall clock is stepped.
 RETRY_S = 0.2
 NOTHING = -1
 
 
 class Timekeeper(Actor):
-    """Plans one wake-up, for the earliest timer of the wheel."""
+    """The actor that sleeps until the state's earliest timer is due."""
 
     name = "timekeeper"
 
@@ -31,7 +31,7 @@ class Timekeeper(Actor):
         clock: Clock,
         with_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """`with_tick` proposes what shall stand in the entry that lets time pass."""
+        """`with_tick` proposes further commands for the entry that advances the time."""
         super().__init__()
         self._with_tick = with_tick
         self._raft = raft
@@ -56,13 +56,13 @@ class Timekeeper(Actor):
         if due_ms is None:
             return
         if self._timer is not None:
-            # A timer before that may have gone, as that of a job which has ended: it is cheaper to
-            # wake up once for nothing than to plan anew for each.
+            # The planned timer may have been removed, for example because its job ended. One
+            # needless wake-up is cheaper than rescheduling each time.
             if NOTHING < self._planned_ms <= due_ms and due_ms > self._raft.state.now_ms:
                 return
             self._cancel_call()
-        # What replicated time has passed is due at the next batch, whatever this clock says. A
-        # clock that was stepped back has to catch up with it before anything else is due.
+        # A timer that the replicated time has passed is due now, whatever the local clock says. Any
+        # other timer waits for the local clock.
         wait_ms = due_ms - self._clock.now_ms() if due_ms > self._raft.state.now_ms else 0
         self._planned_ms = due_ms
         self._call_in(min(max(wait_ms, 0), SLEEP_MS_MAX) / 1000, self._due)
@@ -74,7 +74,7 @@ class Timekeeper(Actor):
             self._plan()
             return
         self._proposer.tick()
-        # Applying it plans anew. It may be refused or get lost, though, so look again.
+        # Applying the entry schedules the next wake-up. Check again in case the proposal fails.
         self._planned_ms = NOTHING
         self._call_in(RETRY_S, self._due)
         self._with_tick()

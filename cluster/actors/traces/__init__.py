@@ -1,4 +1,4 @@
-"""Traces of jobs."""
+"""Exports finished jobs as OpenTelemetry traces. `spans` builds them, and `exporter` sends them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def exporters(raft: RaftState, settings: Settings) -> list[Actor]:
-    """None where nobody wants traces."""
+    """Return the trace exporter in a list, or an empty list if tracing is off."""
     if not settings.traces_to:
         return []
     from cluster.actors.traces.exporter import TraceExporter

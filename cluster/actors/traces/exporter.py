@@ -1,7 +1,7 @@
-"""Sends traces of finished jobs to a collector, by OTLP over HTTP. Only where an address is set.
+"""Sends traces of finished jobs to a collector, with OTLP over HTTP.
 
-Every node keeps what ended lately, and the leader sends it: a new one begins a little before its
-time, and as ids follow from the job, what was sent already is doubled by nobody.
+Every node buffers recently finished jobs, and only the leader sends them. A new leader resends the
+last few seconds. Span ids are derived from the job, so a resent span has the same id.
 """
 
 from __future__ import annotations
@@ -27,25 +27,27 @@ from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.traces import ALL, is_recorded, seed_of
 
 SEND_S = 1.0
-SECONDS = 10.0  # for an answer
+SECONDS = 10.0  # The request timeout.
 JOBS_AT_ONCE = 100
-REQUESTS_AT_ONCE = 5  # a second: what a busy cluster ends beyond them is left out
-WAITING_MAX = 5_000  # jobs; beyond them the oldest are left out
-KEPT_MS = 10_000  # by those that do not lead
-PAUSE_SECONDS_MAX, ASKED_SECONDS_MAX = 60.0, 3_600.0  # by ourselves, and if it says so
+REQUESTS_AT_ONCE = 5  # Per second. A busier cluster drops traces.
+WAITING_MAX = 5_000  # Above this many buffered jobs, the oldest are dropped.
+KEPT_MS = 10_000  # How long followers buffer a job.
+# The limits of our own backoff and of Retry-After.
+PAUSE_SECONDS_MAX, ASKED_SECONDS_MAX = 60.0, 3_600.0
 
 log = logging.getLogger("quorate.traces")
 
 
-class _Partly(msgspec.Struct):
-    refused: int | str = msgspec.field(default=0, name="rejectedSpans")  # 64 bits are a text
+class _PartialSuccess(msgspec.Struct):
+    # OTLP sends int64 as a string.
+    refused: int | str = msgspec.field(default=0, name="rejectedSpans")
     message: str = msgspec.field(default="", name="errorMessage")
 
 
-class _Taken(msgspec.Struct):
+class _ExportResponse(msgspec.Struct):
     """An ExportTraceServiceResponse."""
 
-    partial_success: _Partly | None = msgspec.field(default=None, name="partialSuccess")
+    partial_success: _PartialSuccess | None = msgspec.field(default=None, name="partialSuccess")
 
 
 class TraceExporter(Actor):
@@ -68,7 +70,7 @@ class TraceExporter(Actor):
         self._rest()
 
     async def on_stop(self) -> None:
-        with suppress(Exception):  # what is left; nobody waits for a collector that is gone
+        with suppress(Exception):  # A last flush, with a short timeout.
             async with asyncio.timeout(SEND_S):
                 await self._send_some()
         await self._outgoing.close()
@@ -77,7 +79,7 @@ class TraceExporter(Actor):
         self._call_in(SEND_S, self.tell, "send")
 
     def _on_effects(self, effects: Effects, index: int) -> None:
-        """Jobs that failed are always told of, of others a part."""
+        """Buffer all failed jobs, and a sample of the others."""
         below = self._below
         self._ended += [
             each
@@ -102,7 +104,7 @@ class TraceExporter(Actor):
             self._ended.popleft()
 
     async def _send_some(self) -> bool:
-        """Whether there may be more."""
+        """Send one batch. Return whether the caller may send another."""
         some = list(islice(self._ended, JOBS_AT_ONCE))
         now_s = asyncio.get_running_loop().time()
         if not some or not self._raft.is_leader or now_s < self._not_before_s:
@@ -115,26 +117,27 @@ class TraceExporter(Actor):
                 seconds=SECONDS,
             )  # fmt: skip
         except (NotAllowed, NotAnswered) as error:
-            return self._fails(str(error))
+            return self._back_off(str(error))
         if answer.status in (429, 502, 503, 504):
             asked_s = retry_after_seconds(answer.headers.get("Retry-After"))
-            return self._fails(f"it was answered {answer.status}", asked_s)
+            return self._back_off(f"it was answered {answer.status}", asked_s)
         self._pause_s = 0.0
         if answer.status >= 300:
-            self._warn(f"they are left out: it was answered {answer.status}")  # and would be again
+            # A retry would fail too.
+            self._warn(f"they are left out: it was answered {answer.status}")
         else:
             if self._is_failing:
                 self._is_failing = False
                 log.info("traces are taken again")
             self._look_for_refused(answer)
         for each in some:
-            if self._ended and self._ended[0] is each:  # else it was left out meanwhile
+            if self._ended and self._ended[0] is each:  # Otherwise the full buffer has dropped it.
                 self._ended.popleft()
         self.sent_total += len(some)
         return True
 
-    def _fails(self, why: str, asked_s: float | None = None) -> bool:
-        """`asked_s`: for so long the collector wants to hear nothing."""
+    def _back_off(self, why: str, asked_s: float | None = None) -> bool:
+        """Log the failure, back off and return False. `asked_s` is the collector's Retry-After."""
         self._warn(f"the next {WAITING_MAX} jobs wait: {why}")
         self._pause_s = min(max(2 * self._pause_s, SEND_S), PAUSE_SECONDS_MAX)
         pause_s = self._pause_s if asked_s is None else min(asked_s, ASKED_SECONDS_MAX)
@@ -147,10 +150,11 @@ class TraceExporter(Actor):
         self._is_failing = True
 
     def _look_for_refused(self, answer: Answer) -> None:
-        """A collector may take a request and refuse some of its spans, or warn; said once."""
+        """Log once if the collector accepts a request, but rejects some spans or sends a
+        warning."""
         try:
-            partly = msgspec.json.decode(answer.body or b"{}", type=_Taken).partial_success
-        except msgspec.MsgspecError:  # OTLP asks for nothing here that we could not do without
+            partly = msgspec.json.decode(answer.body or b"{}", type=_ExportResponse).partial_success
+        except msgspec.MsgspecError:  # The response body is not essential.
             return
         is_refused = partly is not None and (partly.message or int(partly.refused or 0) > 0)
         if partly is not None and is_refused and not self._was_partly_refused:

@@ -1,7 +1,7 @@
-"""A finished job as spans of OpenTelemetry, in OTLP's JSON. All names that others read stand here.
+"""Converts a finished job to OpenTelemetry spans in OTLP JSON, and defines all attribute names.
 
-One span is the whole job, from its submission to its end. In it are the attempts, and the times for
-which it waited.
+The root span covers the job from its submission to its end. Its children are the attempts and the
+waits before them.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def _attribute(name: str, value: str | int) -> dict[str, Any]:
 
 
 def request_of(finished: Iterable[Finished], seed: str, node: str, release: str) -> bytes:
-    """An ExportTraceServiceRequest."""
+    """Encode the jobs as an OTLP ExportTraceServiceRequest."""
     spans: Sequence[Span] = [span for each in finished for span in spans_of(each, seed)]
     resource = [_attribute("service.name", "quorate"), _attribute("service.instance.id", node)]
     scope = {"name": "quorate", "version": release}

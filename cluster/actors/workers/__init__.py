@@ -1,1 +1,6 @@
-"""What the leader knows of workers beside the log: connections, credit, heartbeats, live output."""
+"""The leader's in-memory view of workers: connections, credit, heartbeats and live output.
+
+`WorkerRegistry` holds one `Session` per worker and turns workers' reports into commands. `Detector`
+finds lost workers and overdue attempts. None of this data is replicated: only its consequences are
+logged, and workers report to a new leader again.
+"""

@@ -1,10 +1,8 @@
-"""Successes that workers report one by one are booked together: those that wait for the same entry
-share one command.
+"""Merges the successes that workers report into one command per log entry.
 
-A worker whose jobs take seconds says one at a time that they are done. A hundred thousand of them
-say ten thousand of them a second, and must not pay for a command, an encoding and a future each.
-What waits behind entries in flight stays open for more until the proposer takes it, so a lone one
-waits for nobody.
+Workers with slow jobs report one success at a time. In a large cluster, a command, an encoding and
+a future for each report would be too expensive. A pending command accepts more reports until the
+proposer takes it, so merging adds no latency.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 LEVEL = COMMAND_LEVELS[CompleteMany]
-GATHERED_JOBS_MAX = 2_000  # applying them holds up the loop for some milliseconds
+GATHERED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
 GATHERED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
 
@@ -34,13 +32,14 @@ Logs = list[str | None] | None
 
 
 class Teller(Protocol):
-    """Called exactly once with the outcome of the successes, and not before `add` has returned."""
+    """A callback for the outcome of a report. It is called exactly once, after `add` returns."""
 
     def booked(self, refused: list[int], /) -> None:
-        """All but these, whose attempts were not the worker's any more."""
+        """The successes were committed, except for the job ids in `refused`, which were stale."""
 
     def failed(self, error: Exception, /) -> None:
-        """NotLeader or Overloaded: not in any log. OutcomeUnknown: may or may not be."""
+        """The report failed. After NotLeader or Overloaded it is not in the log. After
+        OutcomeUnknown it may be."""
 
 
 class Report(NamedTuple):
@@ -57,48 +56,49 @@ class Report(NamedTuple):
         return CompleteJobs(self.worker_id, self.job_ids, self.attempts, self.outputs, self.logs)
 
     def told(self, result: Result) -> None:
-        """The answer to `command`."""
+        """Pass the result of `command` to the callback."""
         if isinstance(result, Settled):
             self.teller.booked(result.refused)
         else:
-            self.teller.failed(Overloaded(f"the result was not booked: {result!r}"))
+            self.teller.failed(Overloaded(f"the job's result was not recorded: {result!r}"))
 
 
 class Completions:
-    """All successes on their way to the proposer."""
+    """Collects workers' success reports and passes them to the proposer."""
 
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
         self._raft = raft
         self._proposer = proposer
         self._open: _Gathered | None = None
         self.waiting_bytes = 0
-        self.failures: dict[int, int] = {}  # by worker, how many attempts failed since a success
-        # What shall stand behind the ends that are reported, in the same entry.
+        # By worker id, the failed attempts since its last success.
+        self.failures: dict[int, int] = {}
+        # Returns commands to append after these completions, in the same log entry.
         self.next_parts: Callable[[Sequence[Report]], list[Part]] = lambda reports: []
 
     @property
     def may_share(self) -> bool:
-        """Whether all members can read what is booked for several workers at once."""
+        """Whether the feature level allows one command for the successes of several workers."""
         return self._raft.feature_level >= LEVEL
 
     def add(self, report: Report) -> None:
-        """Raises NotLeader or Overloaded at once when nothing becomes of it."""
+        """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
         if (report.outputs or report.logs) and self._proposer.sealer.is_on:
-            said = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
-            report = report._replace(outputs=said[0], logs=said[1])
+            sealed = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
+            report = report._replace(outputs=sealed[0], logs=sealed[1])
         if self.failures:
             self.failures.pop(report.worker_id, None)
         gathered = self._open
         if gathered is None:
             if self.waiting_bytes >= WAITING_BYTES_MAX:
-                raise Overloaded("too many results wait")
+                raise Overloaded("too many job results are waiting to be committed")
             gathered = _Gathered(self)
             self._proposer.propose_late(gathered)
             self._open = gathered
         gathered.add(report)
 
     def begin_anew(self) -> None:
-        """What is added from now on stands behind all that has been proposed."""
+        """Start a new command, so that later reports follow everything proposed so far."""
         self._open = None
 
     def close(self, gathered: _Gathered) -> None:
@@ -107,24 +107,25 @@ class Completions:
             self._open = None
 
     def one_by_one(self, reports: Sequence[Report]) -> None:
-        """A command for each report, so that a wrong one does not hurt the others."""
+        """Propose a separate command for each report, so that an invalid one cannot fail the
+        others."""
         for report in reports:
             try:
                 parts: list[Part] = [(report.command(), _Alone(report))]
                 self._proposer.propose_together(parts, is_sealed=True)
-            except Exception as error:  # whatever it is, somebody waits for an answer
+            except Exception as error:  # The caller must get an answer after any error.
                 report.teller.failed(error)
 
 
 class _Gathered:
-    """One command in the making, and the callers that wait for a part of its result."""
+    """A command that still accepts reports, with the callers that wait for its result."""
 
-    __slots__ = ("_bytes", "_home", "_is_followed", "_jobs", "_reports")
+    __slots__ = ("_bytes", "_is_followed", "_jobs", "_owner", "_reports")
 
-    def __init__(self, home: Completions) -> None:
-        self._home = home
+    def __init__(self, owner: Completions) -> None:
+        self._owner = owner
         self._reports: list[Report] = []
-        self._is_followed = False  # by jobs that may begin with these ends
+        self._is_followed = False  # Whether assignments follow in the same entry.
         self._jobs = 0
         self._bytes = 0
 
@@ -134,28 +135,28 @@ class _Gathered:
         if report.outputs is not None or report.logs is not None:
             size = _size(report)
             self._bytes += size
-            self._home.waiting_bytes += size
+            self._owner.waiting_bytes += size
         if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
-            self._home.close(self)
+            self._owner.close(self)
 
     # -- what the proposer asks ------------------------------------------------------------------
 
     def parts(self) -> list[Part]:
-        """The command as it goes into the log; nothing is added any more."""
+        """Close the command and return it with the commands that follow it in the entry."""
         self._leave()
-        if len(self._reports) > 1 and not self._home.may_share:
+        if len(self._reports) > 1 and not self._owner.may_share:
             return [(report.command(), _Alone(report)) for report in self._reports]
-        following = self._home.next_parts(self._reports)
+        following = self._owner.next_parts(self._reports)
         self._is_followed = bool(following)
         return [(_command(self._reports), self), *following]
 
     def booked(self, result: Result) -> None:
-        if self._is_followed:  # these go to their workers first
-            asyncio.get_running_loop().call_soon(self._tell_workers, result)
+        if self._is_followed:  # Send the new assignments before the acknowledgements.
+            asyncio.get_running_loop().call_soon(self._acknowledge, result)
         else:
-            self._tell_workers(result)
+            self._acknowledge(result)
 
-    def _tell_workers(self, result: Result) -> None:
+    def _acknowledge(self, result: Result) -> None:
         reports = self._reports
         if len(reports) == 1:
             reports[0].told(result)
@@ -165,7 +166,7 @@ class _Gathered:
         elif isinstance(result, PerJob):
             self._answer_reports(result.codes)
         else:
-            self._home.one_by_one(reports)
+            self._owner.one_by_one(reports)
 
     def _answer_reports(self, codes: list[int]) -> None:
         ends = accumulate(len(report.job_ids) for report in self._reports)
@@ -179,13 +180,13 @@ class _Gathered:
             report.teller.failed(error)
 
     def _leave(self) -> None:
-        self._home.close(self)
-        self._home.waiting_bytes -= self._bytes
+        self._owner.close(self)
+        self._owner.waiting_bytes -= self._bytes
         self._bytes = 0
 
 
 class _Alone:
-    """Waits for the answer to one report."""
+    """Passes the result of a command with a single report to that report's callback."""
 
     __slots__ = ("_report",)
 
@@ -220,7 +221,7 @@ def _command(reports: Sequence[Report]) -> Command:
 def _column(
     jobs: Sequence[list[int]], columns: Sequence[list[T | None] | None]
 ) -> list[T | None] | None:
-    """Columns of all reports as one; None when no report has one."""
+    """Concatenate one column of all reports. Return None if no report has that column."""
     if not any(columns):
         return None
     whole: list[T | None] = []

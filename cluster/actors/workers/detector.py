@@ -1,6 +1,6 @@
-"""Failure detection: workers that vanished, attempts whose deadline passed without an answer.
+"""A leader duty that detects lost workers and attempts that have passed their timeout.
 
-A leader duty. Heartbeats stay in memory; only the consequence is proposed. A new leader gives every
+Heartbeats stay in memory, and only their consequences are proposed. A new leader gives every
 registered worker one full TTL to reconnect, so a failover kills no running job.
 """
 
@@ -30,15 +30,15 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
-STALL_MS = 1_000  # a round that is later than this: the loop stood still, the workers did not
-TOGETHER_MAX = 200  # workers whose loss is proposed at a time
-OVERDUE_MAX = 500  # attempts that are ended at a time
-HELD_MAX_MS = 900_000  # attempts that do not end are given up after all
-NAMED_MAX = 20  # that a round names in the log: lost workers, one line each, and jobs
+STALL_MS = 1_000  # If a round is later than this, the leader stalled, and workers are not blamed.
+TOGETHER_MAX = 200  # Lost workers per batch of proposals.
+OVERDUE_MAX = 500  # Overdue attempts per batch of proposals.
+HELD_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after this time anyway.
+NAMED_MAX = 20  # The most lost workers or jobs that one round names in the log.
 
 
 class Detector(Actor):
-    """Whom to look at and what is overdue is kept here."""
+    """The actor that removes lost workers and fails overdue attempts."""
 
     name = "detector"
 
@@ -57,14 +57,14 @@ class Detector(Actor):
         self._ttl_ms = ttl_ms
         self._round_ms = 0
         self._watch = Watch(0)
-        # Attempts to end, and the worker that has each: it is told, whoever ends the attempt.
+        # The attempts to fail, each with the worker that must be notified afterwards.
         self._overdue: dict[tuple[int, int], int] = {}
-        # Those which still run: since when that is known, and the worker.
+        # Overdue attempts that may still be running: (since when, worker id).
         self._held: dict[tuple[int, int], tuple[int, int]] = {}
-        # Those of cancelled jobs, whose workers were asked to say when they have ended: since when.
+        # Attempts of cancelled jobs, with the time at which their workers were asked to stop them.
         self._stopping: dict[tuple[int, int], int] = {}
         raft.on_effects(self._on_effects, "jobs_overdue", "jobs_stopping")
-        registry.on_watch(self._look_at)
+        registry.on_watch(self._schedule_check)
 
     async def on_start(self) -> None:
         self._round_ms = self._clock.monotonic_ms()
@@ -75,14 +75,15 @@ class Detector(Actor):
         self._await_end(self._raft.state.tables.stopping.by_job)
         for session in self._registry.sessions.values():
             session.look_slot = None
-            self._look_at(session)
+            self._schedule_check(session)
         self._round()
         await self._adopt_workers()
         await self._find_overdue()
 
     async def _adopt_workers(self) -> None:
-        """Whoever is registered and has no session gets a TTL to show up: the workers of the last
-        leader, and one whose connection broke between its registration's commit and its answer."""
+        """Give each registered worker without a session one TTL to connect. These are the previous
+        leader's workers, and workers that disconnected while their registration was being
+        committed."""
         workers = self._raft.state.tables.workers
         if len(self._registry.sessions) >= len(workers):
             return
@@ -94,7 +95,7 @@ class Detector(Actor):
             await slices.step()
 
     async def _find_overdue(self) -> None:
-        """A predecessor may have died between the timer and the consequence."""
+        """Find attempts whose timer fired, but which the previous leader did not get to fail."""
         tables, slices = self._raft.state.tables, Slices(self._clock)
         for worker_id in list(tables.workers):
             worker = tables.workers.get(worker_id)
@@ -110,12 +111,13 @@ class Detector(Actor):
         late_ms = now_ms - self._round_ms - round(CHECK_S * 1000)
         self._round_ms = now_ms
         if late_ms > STALL_MS:
-            self._excuse(late_ms)
+            self._extend_deadlines(late_ms)
         self.tell("look")
         self._call_in(CHECK_S, self._round)
 
-    def _excuse(self, late_ms: int) -> None:
-        """This process was stopped: what workers sent meanwhile is still unread."""
+    def _extend_deadlines(self, late_ms: int) -> None:
+        """Extend all deadlines after this process stalled, because workers' messages are still
+        unread."""
         for session in self._registry.sessions.values():
             session.seen_ms += late_ms
             session.gone_since_ms += late_ms
@@ -129,13 +131,14 @@ class Detector(Actor):
             self._await_end(job_id for _, job_id, _ in effects.jobs_stopping)
 
     def _await_end(self, job_ids: Iterable[int]) -> None:
-        """Cancelled jobs hold what they have until their workers say so, but not for ever."""
+        """Start the grace period of cancelled jobs. They keep their slots and limits until their
+        workers confirm the stop or this period ends."""
         rows, now_ms = self._raft.state.tables.stopping.by_job, self._clock.monotonic_ms()
         for row in filter(None, map(rows.get, job_ids)):
             self._stopping.setdefault((row.letter.job.id, row.letter.job.attempt), now_ms)
 
     def end(self, attempts: Iterable[tuple[int, int]]) -> None:
-        """Report the end of these attempts, `(job id, attempt)`, as no worker will."""
+        """Fail these `(job id, attempt)` pairs, whose end no worker will report."""
         if self._active:
             for attempt in attempts:
                 job = self._running(attempt)
@@ -144,24 +147,24 @@ class Detector(Actor):
 
     async def receive(self, message: Any) -> None:
         await self._check_sessions()
-        self._see_unanswered()
+        self._expire_stop_requests()
         await self._end_overdue()
 
-    async def _booked(self, proposals: Iterable[Awaitable[object]]) -> bool:
-        """False when one was refused or got lost. That does not mean deposed: the next round looks
-        again, and so does the next leader."""
-        booked = True
+    async def _all_committed(self, proposals: Iterable[Awaitable[object]]) -> bool:
+        """Await the proposals, and return False if any was rejected or has an unknown outcome. The
+        next round, or the next leader, tries again."""
+        committed = True
         for answer in await asyncio.gather(*proposals, return_exceptions=True):
             if isinstance(answer, NotLeader | OutcomeUnknown | Overloaded):
-                booked = False
+                committed = False
             elif isinstance(answer, BaseException):
                 raise answer
-        return booked
+        return committed
 
     # -- workers ---------------------------------------------------------------------------------
 
-    def _look_at(self, session: Session) -> None:
-        """When it would be lost."""
+    def _schedule_check(self, session: Session) -> None:
+        """Schedule a liveness check for the time at which the worker would count as lost."""
         if self._active:
             away = session.sink is None
             due_ms = session.gone_since_ms if away else session.seen_ms
@@ -176,9 +179,10 @@ class Detector(Actor):
                 continue
             if self._why_lost(session, now_ms):
                 lost.append(session)
-                self._watch.look_at(session, now_ms + STALL_MS)  # should its loss not be booked
+                # Check again in case the removal is not committed.
+                self._watch.look_at(session, now_ms + STALL_MS)
             else:
-                self._look_at(session)
+                self._schedule_check(session)
         if len(lost) > NAMED_MAX:
             log.warning("%d workers are lost at once", len(lost))
         for first in range(0, len(lost), TOGETHER_MAX):
@@ -187,19 +191,19 @@ class Detector(Actor):
     def _is_current(self, session: Session) -> bool:
         return self._registry.sessions.get(session.worker_id) is session
 
-    async def _lose(self, sessions: Sequence[Session], is_told: bool) -> None:
+    async def _lose(self, sessions: Sequence[Session], log_each: bool) -> None:
         """Remove the lost workers that have not come back or left since."""
         now_ms, losses = self._clock.monotonic_ms(), []
         for session in sessions:
             reason = self._why_lost(session, now_ms)
             if reason and self._is_current(session):
-                if is_told:
+                if log_each:
                     log.warning("worker w%d is lost: %s", session.worker_id, reason)
                 losses.append(self._registry.lose(session.worker_id, reason))
-        await self._booked(losses)
+        await self._all_committed(losses)
 
     def _why_lost(self, session: Session, now_ms: int) -> str:
-        """Why this worker is taken for dead, or an empty string."""
+        """Return why this worker counts as lost, or an empty string if it does not."""
         if session.sink is None:
             gone_ms = now_ms - session.gone_since_ms
             return f"connection lost for {gone_ms} ms" if gone_ms >= session.grace_ms else ""
@@ -208,8 +212,9 @@ class Detector(Actor):
 
     # -- attempts --------------------------------------------------------------------------------
 
-    def _see_unanswered(self) -> None:
-        """The first of them were asked first."""
+    def _expire_stop_requests(self) -> None:
+        """Mark cancelled attempts as overdue when their grace period ends. `_stopping` is ordered
+        oldest first."""
         asked_by_ms = self._clock.monotonic_ms() - STOP_GRACE_MS
         while self._stopping:
             attempt, since_ms = next(iter(self._stopping.items()))
@@ -221,7 +226,8 @@ class Detector(Actor):
                 self._overdue.setdefault(attempt, job.worker_id)
 
     def _hold(self) -> None:
-        """No attempt begins beside one that still runs: its worker ends it, and says so."""
+        """Delay failing overdue attempts that may still be running, so that a retry does not run at
+        the same time. Their workers stop them and report it."""
         now_ms, begun = self._clock.monotonic_ms(), list[int]()
         for attempt in [*self._overdue, *self._held]:
             job = self._running(attempt)
@@ -242,10 +248,11 @@ class Detector(Actor):
                 self._held[attempt] = since_ms, worker_id
         if begun:
             named = ", ".join(map(str, begun[:NAMED_MAX]))
-            log.warning("%d jobs may go on after their time: %s", len(begun), named)
+            log.warning("%d jobs may still be running after their timeout: %s", len(begun), named)
 
     def _is_at_deadline(self, job: Job) -> bool:
-        """Its worker has just ended it and will say so: the timer for timeouts allows for that."""
+        """Return whether the job has passed its deadline on a connected worker, which is about to
+        report that. Unlike the timer for timeouts, the deadline includes no grace period."""
         deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
         return 0 < deadline_ms <= self._now_ms() and self._registry.is_connected(job.worker_id)
 
@@ -271,9 +278,10 @@ class Detector(Actor):
                     self._overdue[job_id, attempt] = job.worker_id
                     errors.setdefault(job.worker_id, []).append(self._overdue_error(job))
             ends = (self._registry.fail(worker_id, those) for worker_id, those in errors.items())
-            if not await self._booked(ends):
+            if not await self._all_committed(ends):
                 return
-            # Only now: a worker that registers while this commits still counts it as its own.
+            # Cancel only after the commit. A worker that registers before then still owns the
+            # attempt.
             for ended in attempts:
                 self._cancel(self._overdue.pop(ended), ended)
 

@@ -1,6 +1,6 @@
-"""What becomes of attempts that did not succeed. The log carries the decision, so it is made here.
+"""Decides whether and when failed attempts are retried. The decision goes into the command.
 
-An attempt may also say that it is too early: then the job runs again and nothing has failed.
+An attempt can also ask to be postponed. The job then runs again, and no failure is counted.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from cluster.policy.outages import means_outage
 from cluster.policy.retry import retry_delay_ms
 from cluster.raft_state import RaftState
 
-POSTPONED_MIN_MS = 100  # a task that always says "later" must not keep the cluster busy
+POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
 
-LAST_WORDS_CHARS_MAX = 256 << 10  # of all jobs of a lost worker
+LAST_WORDS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
 
 
 class Verdicts:
-    """Turns what workers report into commands."""
+    """Turns failure reports and lost workers into commands."""
 
     def __init__(self, raft: RaftState, now_ms: Callable[[], int], rng: random.Random) -> None:
         self._raft = raft
@@ -45,7 +45,8 @@ class Verdicts:
         self._rng = rng
 
     def commands(self, worker_id: int, errors: Sequence[AttemptError]) -> list[Command]:
-        """A few. A cluster with members of an older release counts everything as a failure."""
+        """Build the commands for a worker's failure reports. At a feature level without
+        `PostponeJobs`, a postponement counts as a failure."""
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
         breaks = self._breaks()
         failures: list[JobFailure] = []
@@ -74,9 +75,13 @@ class Verdicts:
         texts: Mapping[int, str],
         seen_ms: int,
     ) -> list[Command]:
-        """Ends the jobs of a worker that was last `seen_ms`, 0: it went with others, so it was no
-        job's doing. Those that had said something until then end apart, with that, and so does the
-        one that may have taken it down, if there is only one."""
+        """Build the commands that remove a lost worker and end its attempts.
+
+        `seen_ms` is when the worker was last seen, or 0 if it was lost together with others, so
+        that no job is to blame. Attempts with live log text are failed individually, to keep
+        that text. If only one job could have crashed the worker, that job is also failed
+        individually.
+        """
         state = self._raft.state
         jobs = state.tables.jobs.rows_of(sorted(held))
         able = [*islice((job.id for job in jobs if seen_ms and could_explain(job, seen_ms)), 2)]
@@ -101,21 +106,21 @@ class Verdicts:
         return [FailJobs(worker_id, ends), removal] if ends else [removal]
 
     def _with_pause(self, end: JobFailure) -> JobFailure:
-        """Who may be what takes workers down waits as after any other failure, so that these have
-        time to come back."""
+        """Apply the normal retry backoff to a job that may be crashing workers, so that they have
+        time to restart."""
         job = self._raft.state.tables.jobs.get(end.job_id)
         if job is None or not end.retry_at_ms or not end.error_type:
             return end
         return replace(end, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
 
     def _breaks(self) -> bool:
-        """Whether anybody has a breaker."""
+        """Return whether any circuit breaker is configured."""
         return views.has_breakers(self._raft.state)
 
     def _failure(self, error: AttemptError, now_ms: int) -> JobFailure:
         job = self._raft.state.tables.jobs.get(error.job_id)
         retry_at_ms, message = 0, error.error_message
-        if error.postpones:  # as many times as it likes, though each counts here
+        if error.postpones:  # Ignores max_retries, although it is recorded as a failure.
             retry_at_ms = _postponement(error, now_ms).run_at_ms
         elif job is not None and error.retryable:
             retry_at_ms = self._retry_at_ms(job, now_ms, error.retry_after_ms)
@@ -128,8 +133,8 @@ class Verdicts:
         )  # fmt: skip
 
     def _retry_at_ms(self, job: Job, now_ms: int, after_ms: int | None) -> int:
-        """When the job runs again after one more failure: after `after_ms` if that is said, else by
-        its own rule. 0 when its retries are used up."""
+        """Return when the job is retried after one more failure, or 0 if it is not. `after_ms`
+        overrides the delay of the job's retry policy."""
         spec, failures = job.kind.spec, job.failures + 1
         if failures > spec.max_retries:
             return 0
@@ -139,13 +144,13 @@ class Verdicts:
         )
         retry_at_ms = now_ms + max(delay_ms if after_ms is None else after_ms, 1)
         deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
-        # For a function with clean-up steps the machine has to see that the deadline is the cause.
+        # If a function has clean-up steps, the state machine must see that the deadline ended it.
         is_late = 0 < deadline_ms <= retry_at_ms and not has_clean_up(self._raft.state, job.id)
         return 0 if is_late else retry_at_ms
 
 
 def _ends_at_deadline(job: Job) -> bool:
-    """Whether it was its deadline, and not its timeout, that bounded the attempt."""
+    """Return whether the attempt was limited by the job's deadline rather than by its timeout."""
     deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
     timeout_ms = job.kind.spec.timeout_ms
     return deadline_ms > 0 and (not timeout_ms or job.started_ms + timeout_ms >= deadline_ms)

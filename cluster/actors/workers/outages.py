@@ -1,5 +1,5 @@
-"""Workers that were lost: which of them went at one moment, as no job takes down others than its
-own, and with how many jobs."""
+"""Detects workers that were lost at the same time. A job can crash only its own worker, so such a
+loss is not blamed on any job."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ KNOWN_MAX = 1_000  # lost workers
 
 class Outages:
     def __init__(self, reconnect_grace_ms: int) -> None:
-        # A job that has taken one worker down begins at the next one after that grace.
+        # A job that crashed one worker reaches the next only after the reconnect grace period.
         self._together_ms = reconnect_grace_ms // 2
         self._last_ms = -reconnect_grace_ms
-        self.jobs: dict[int, int] = {}  # how many each of the last lost workers had
+        self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
 
     def takes(self, session: Session, sessions: Iterable[Session], jobs: int) -> bool:
-        """Whether a worker that is lost now, with so many jobs, went with others, of all that there
-        are, or by a job that it has no more."""
+        """Record a lost worker that had `jobs` jobs, and return whether those jobs are blameless.
+        They are if other workers were lost at the same time, or if the guilty job was already
+        failed."""
         self.jobs[session.worker_id] = jobs + session.has_culprit
         if len(self.jobs) > KNOWN_MAX:
             del self.jobs[next(iter(self.jobs))]

@@ -1,12 +1,12 @@
-"""What running jobs have sent to their readers, in the leader's memory: the last MiB of each, until
-a minute after its end.
+"""Buffers the chunks ("pieces") that running jobs stream to readers.
 
-Each piece has a place: the attempt that sent it and its number there. Readers say how far they have
-come, so any of them can go on at the next leader, whom the workers tell what they have kept. What
-is no more here is told as a gap.
+The leader keeps the last MiB of each job in memory, until a minute after the job ends. A chunk's
+position is its attempt and its number in that attempt. Readers send their last position, so they
+can resume at a new leader, to which workers resend what they have kept. Missing chunks are reported
+as a gap.
 
-A new leader takes no pieces of attempts that are over, but it notes how many each of them has sent.
-So a reader who has all of them goes on without a gap.
+A new leader accepts no chunks of earlier attempts, but records how many each attempt sent. So a
+reader that has all of them continues without a gap.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import PiecesItem
 
 JOB_BYTES_MAX = 1 << 20
-ALL_BYTES_MAX = 256 << 20  # beyond it the jobs that began first lose theirs
+ALL_BYTES_MAX = 256 << 20  # Above this, the oldest jobs lose their chunks.
 JOBS_MAX = 100_000
 KEPT_S = 60.0  # after the end of the job
-PIECE_BYTES, PART_BYTES = 48, 300  # that each takes beside its text
-TOLD_BYTES = 64 << 10  # at a time
-PAUSE_S = 0.005  # between two times that readers are told what is new
-PAUSE_FOR_EACH_S = 50e-6  # and as much longer for each reader: so they take half a core at most
-ENDS_MAX = 1_000  # attempts of one job whose ends are noted
-YOUNG_S = 15.0  # so long after an election workers may still have to tell what jobs have sent
+PIECE_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
+TOLD_BYTES = 64 << 10  # Sent to a reader at a time.
+PAUSE_S = 0.005  # The minimum interval between wake-ups of readers.
+PAUSE_FOR_EACH_S = 50e-6  # The interval per reader, which limits readers to half a core.
+ENDS_MAX = 1_000  # Attempts per job whose chunk counts are recorded.
+YOUNG_S = 15.0  # For this long after an election, workers may still be resending chunks.
 
-Place = tuple[int, int]  # attempt, number; all before attempt 2 is (2, 0)
+Place = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
 START = (0, 0)
-# The job; with worker and attempt where it has ended, and only this worker says that it ran it.
+# A job id, or (job id, worker id, attempt) for a finished job, where the sender cannot be verified.
 Key = int | tuple[int, int, int]
 
 _decode_many = msgspec.json.Decoder(list[Raw]).decode
@@ -45,8 +45,8 @@ _encode = msgspec.json.encode
 
 
 class Part(Struct):
-    """Pieces in a row, of one step. `restarts`: none, but this step begins again; with a step of
-    None that is of no interest to anybody."""
+    """Consecutive chunks of one step. If `restarts` is set, the part has no chunks and marks that
+    the step starts again. Readers are not told of a restart whose `step` is None."""
 
     attempt: int
     first: int
@@ -64,21 +64,21 @@ class Part(Struct):
 
 
 class Sent:
-    """By one job."""
+    """The buffered stream of one job."""
 
     def __init__(self, *, is_whole: bool) -> None:
         self.last = START
-        self.over = 0  # the latest attempt that has sent all
+        self.over = 0  # The latest attempt whose stream is complete.
         self.size = 0
-        self.is_whole = is_whole  # nothing was sent that is not known here
+        self.is_whole = is_whole  # Whether this leader has seen the stream from its start.
         self._parts: list[Part] = []
-        self._steps: set[bytes] = set()  # whose pieces count
+        self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
         self._ends: dict[int, int] = {}  # the last number of each attempt
-        self._told: tuple[Place, bytes, Place] = (START, b"", START)
+        self._cached_range: tuple[Place, bytes, Place] = (START, b"", START)
         self._text = b""
 
     def add(self, item: PiecesItem) -> None:
-        """Passes over what is known."""
+        """Add a worker's chunks, and skip duplicates."""
         if item.attempt < self.last[0]:
             return
         if item.is_last:
@@ -97,7 +97,7 @@ class Sent:
             self._append(item, max(item.number, known + 1), item.step, texts)
 
     def known(self, attempt: int) -> int:
-        """The number of the last piece of this attempt."""
+        """Return the number of the last chunk received from this attempt."""
         return self._ends.get(attempt, 0)
 
     def _append(
@@ -118,7 +118,7 @@ class Sent:
             self.cut(JOB_BYTES_MAX * 15 // 16)
 
     def cut(self, bytes_max: int) -> None:
-        """Forgets the oldest pieces."""
+        """Drop the oldest chunks until the buffer fits into `bytes_max`."""
         while self._parts and self.size > bytes_max:
             part = self._parts[0]
             if part.size - PART_BYTES <= self.size - bytes_max:
@@ -133,22 +133,22 @@ class Sent:
             part.first += count
 
     def after(self, place: Place, tail: bytes) -> tuple[bytes, Place]:
-        """Events with what comes next for a reader, and how far he has come then. `tail` stands at
-        the end of their ids."""
+        """Return the server-sent events after `place`, and the reader's new position. `tail` is
+        appended to each event id."""
         if place >= self.last:
             return b"", place
-        if self._told[:2] != (place, tail) or self._told[2] != self.last:
-            told = bytearray()
-            reached = self._tell(told, place, tail)
-            self._text, self._told = bytes(told), (place, tail, reached)
-        return self._text, self._told[2]
+        if self._cached_range[:2] != (place, tail) or self._cached_range[2] != self.last:
+            events = bytearray()
+            reached = self._tell(events, place, tail)
+            self._text, self._cached_range = bytes(events), (place, tail, reached)
+        return self._text, self._cached_range[2]
 
-    def _tell(self, told: bytearray, place: Place, tail: bytes) -> Place:
+    def _tell(self, events: bytearray, place: Place, tail: bytes) -> Place:
         at = len(self._parts)
         while at and self._parts[at - 1].last > place:
             at -= 1
         for part in self._parts[at:]:
-            if len(told) > TOLD_BYTES:
+            if len(events) > TOLD_BYTES:
                 return place
             attempt, first = part.attempt, part.first
             skipped = max(place[1] + 1 - first, 0) if attempt == place[0] else 0
@@ -156,29 +156,30 @@ class Sent:
                 is_known = attempt == place[0] or (attempt == 1 and place == START)
                 missing = first - place[1] - 1 if is_known else None
                 id_ = b"p%d.%d%b" % (attempt, first - 1, tail)
-                told += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
+                events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
             step = b"" if not part.step else b',"step":%b' % part.step
             if part.restarts:
                 if part.step is not None:
                     id_ = b"p%d.%d%b" % (attempt, first, tail)
-                    told += _event(b"restart", id_, b"{%b}" % step[1:])
+                    events += _event(b"restart", id_, b"{%b}" % step[1:])
                 place = attempt, first
                 continue
             for number, text in enumerate(part.texts[skipped:], first + skipped):
-                told += b'event: piece\nid: p%d.%d%b\ndata: {"value":%b%b}\n\n' % (
+                events += b'event: piece\nid: p%d.%d%b\ndata: {"value":%b%b}\n\n' % (
                     attempt, number, tail, text, step,
                 )  # fmt: skip
                 place = attempt, number
-                if len(told) > TOLD_BYTES:
+                if len(events) > TOLD_BYTES:
                     return place
-        if place < self.last:  # the attempt has ended: an id alone is no event, but remembered
+        # The attempt has ended. A bare id is no event, but the reader remembers it.
+        if place < self.last:
             if self._ends.get(place[0]) != place[1]:
-                told += _event(b"gap", b"p%d.%d%b" % (*self.last, tail), b'{"pieces":null}')
-            told += b"id: p%d.%d%b\n\n" % (*self.last, tail)
+                events += _event(b"gap", b"p%d.%d%b" % (*self.last, tail), b'{"pieces":null}')
+            events += b"id: p%d.%d%b\n\n" % (*self.last, tail)
         return self.last
 
     def _follows(self, place: Place, following: Place) -> bool:
-        """Whether nothing was sent in between."""
+        """Return whether `following` comes directly after `place`, with no chunk missing."""
         (attempt, number), (next_attempt, next_number) = place, following
         if attempt == next_attempt or next_number != 1:
             return attempt == next_attempt and next_number == number + 1
@@ -187,8 +188,8 @@ class Sent:
         return number == 0 or self._ends.get(attempt) == number
 
     def void_at_end(self, attempt: int) -> bool:
-        """Whether code outside of steps, which runs again in each attempt, has sent something, but
-        not in this last one."""
+        """Return whether the chunks sent outside of steps are obsolete. Such code runs again in
+        every attempt, so they are obsolete if the final attempt sent nothing."""
         return b"" in self._steps and max(self._ends, default=attempt) < attempt
 
 
@@ -197,7 +198,7 @@ def _event(kind: bytes, id_: bytes, data: bytes) -> bytes:
 
 
 class PieceBoard:
-    """Of all jobs."""
+    """The buffered streams of all jobs, and their readers."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
@@ -208,7 +209,7 @@ class PieceBoard:
         self._readers_count = 0
         self._news: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._told_s = 0.0
+        self._woken_s = 0.0
         self._leads_since_ms = self._leads_since_s = 0.0
         raft.on_effects(self._on_effects, "jobs_finished")
         raft.on_restored(self._on_restored)
@@ -217,8 +218,8 @@ class PieceBoard:
     # -- workers ---------------------------------------------------------------------------------
 
     def take(self, worker_id: int, items: Sequence[PiecesItem]) -> None:
-        """What jobs at this worker have sent, or before they ended there; 0: whoever holds them.
-        Raises ValueError for what is no JSON."""
+        """Add chunks from a worker's running or just finished jobs. A `worker_id` of 0 matches any
+        worker. Raises ValueError if a chunk is not valid JSON."""
         jobs = self._raft.state.tables.jobs
         for item in items:
             key: Key = item.job_id
@@ -227,10 +228,10 @@ class PieceBoard:
                 self.note_end(item.job_id, item.attempt, item.number - 1)
             if job is None:
                 if item.job_id in self._sent:
-                    continue  # all that it has sent came before its end
+                    continue  # All of the job's chunks arrived before it ended.
                 key = item.job_id, worker_id, item.attempt
             elif job.attempt != item.attempt or worker_id not in (0, job.worker_id):
-                continue  # another worker has it by now
+                continue  # The attempt is stale.
             check(item)
             sent = self._sent.get(key) or self._begin(key)
             before = sent.size
@@ -243,10 +244,10 @@ class PieceBoard:
         if self._news and self._timer is None:
             loop = asyncio.get_running_loop()
             pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
-            self._timer = loop.call_at(max(self._told_s + pause_s, loop.time()), self._tell)
+            self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._tell)
 
     def note_end(self, job_id: int, attempt: int, count: int) -> None:
-        """A worker says how many pieces an attempt has sent. It counts if the attempt is over."""
+        """Record how many chunks an attempt sent. This is ignored unless the attempt has ended."""
         job = self._raft.state.tables.jobs.get(job_id)
         if job is not None and attempt >= job.attempt + (job.state != RUNNING):
             return  # It runs, or has not begun.
@@ -260,7 +261,7 @@ class PieceBoard:
         self._wake(job_id)
 
     def next_of(self, job_id: int, attempt: int) -> int:
-        """The number of the first piece of this attempt that is not known."""
+        """Return the number of the next chunk that is expected from this attempt."""
         sent = self._sent.get(job_id)
         return 1 if sent is None else sent.known(attempt) + 1
 
@@ -290,7 +291,7 @@ class PieceBoard:
 
     @contextmanager
     def reader(self, job_id: int) -> Iterator[asyncio.Event]:
-        """Is set when there is something new of this job, or it has ended."""
+        """Register a reader. The yielded event is set when the job sends chunks or ends."""
         news, readers = asyncio.Event(), self._readers.setdefault(job_id, set())
         readers.add(news)
         self._readers_count += 1
@@ -303,26 +304,26 @@ class PieceBoard:
                 del self._readers[job_id]
 
     def sent(self, job_id: int, worker_id: int, attempt: int) -> Sent | None:
-        """What the job has sent, whose last attempt is this one."""
+        """Return the job's buffered stream. `worker_id` and `attempt` identify its last attempt."""
         return self._sent.get(job_id) or self._sent.get((job_id, worker_id, attempt))
 
     def ends_of(self, job_id: int) -> Mapping[int, int]:
-        """How many pieces the attempts have sent whose workers have reported their end lately."""
+        """Return the chunk count of each of the job's recently ended attempts."""
         return self._ends.get(job_id, {})
 
     def has_led_since(self, at_ms: int) -> bool:
-        """Whether this node was the leader at that time already."""
+        """Return whether this node was already the leader at `at_ms`."""
         led_s = asyncio.get_running_loop().time() - self._leads_since_s
         return self._raft.now_ms - at_ms <= led_s * 1000
 
     @property
     def is_young(self) -> bool:
-        """Whether workers may still have to tell this leader what jobs have sent."""
+        """Whether this leader is so new that workers may still be resending chunks."""
         return asyncio.get_running_loop().time() - self._leads_since_s < YOUNG_S
 
     def _tell(self) -> None:
         self._timer = None
-        self._told_s = asyncio.get_running_loop().time()
+        self._woken_s = asyncio.get_running_loop().time()
         news, self._news = self._news, set()
         for job_id in news:
             self._wake(job_id)
@@ -337,7 +338,7 @@ class PieceBoard:
         asyncio.get_running_loop().call_later(KEPT_S, self._forget_ended, key)
 
     def _forget_ended(self, key: Key) -> None:
-        if key not in self._raft.state.tables.jobs:  # else it was revived
+        if key not in self._raft.state.tables.jobs:  # Otherwise the job was retried.
             self._forget(key)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
@@ -363,14 +364,15 @@ class PieceBoard:
 
 
 def check(item: PiecesItem) -> None:
-    """Each piece stands on a line of its own in what readers get."""
+    """Raise ValueError unless each chunk is one JSON value on one line, as server-sent events
+    need."""
     texts = [*item.pieces, item.step] if item.step else item.pieces
     joined = b",".join(texts)
     if b"\n" in joined or b"\r" in joined:
-        raise ValueError("a piece is JSON text without line breaks")
+        raise ValueError("a stream piece must be JSON text without line breaks")
     try:
         is_good = not texts or len(_decode_many(b"[%b]" % joined)) == len(texts)
     except msgspec.DecodeError:
         is_good = False
     if not is_good:
-        raise ValueError("each piece is one JSON value")
+        raise ValueError("each stream piece must be exactly one JSON value")

@@ -1,7 +1,7 @@
-"""The long-poll twin of the worker stream: workers that fetch instead of being pushed.
+"""Serves workers that fetch jobs by long polling instead of over a WebSocket.
 
-A poll grants credit while it waits and takes it back when it ends; what was assigned in between
-waits in the sink for the next poll. A poll or a heartbeat is the sign of life.
+A poll grants credit while it waits, and withdraws the credit when it ends. Jobs that are assigned
+between polls wait in the sink for the next poll. Both polls and heartbeats keep a worker alive.
 """
 
 from __future__ import annotations
@@ -23,25 +23,28 @@ from quorate.wire.frames.from_node import Assignment
 
 
 class Beat(NamedTuple):
-    """What the answer to a heartbeat tells a worker."""
+    """The response to a polling worker's heartbeat."""
 
-    gone: Attempts  # to stop and forget
-    stopping: Attempts  # to stop and report
+    gone: Attempts  # Attempts to stop without a report.
+    stopping: Attempts  # Attempts to stop and report.
     drains: bool
-    tells_again: bool  # what its jobs have shown: nobody has told this leader
-    woken: Attempts  # others have ended a wait of their functions
+    tells_again: bool  # A new leader asks the worker to resend its jobs' live output.
+    woken: Attempts  # Attempts whose durable function has a wait that ended.
 
 
 class PollSink:
-    """Keeps what the leader sends until the worker fetches it. Times are monotonic ms."""
+    """Buffers the leader's messages until the worker fetches them. Times are monotonic
+    milliseconds."""
 
     def __init__(self) -> None:
         self.jobs: list[Assignment] = []
         self.fetched_ms: dict[int, int] = {}  # job id -> when it was handed out
-        self.cancelled: Attempts = []  # told by the last heartbeat, and nothing is reported of them
+        # Cancelled in the last heartbeat response. The worker does not report these.
+        self.cancelled: Attempts = []
         self.withdrawn: Attempts = []  # stopped before they were fetched, and not released yet
         self.moved = False
-        self.is_new_leader = False  # to the worker, which has not told it what its jobs have shown
+        # Whether the worker has yet to resend live output to this leader.
+        self.is_new_leader = False
         self._arrived = asyncio.Event()
 
     def send_jobs(self, jobs: Assigned) -> None:
@@ -49,22 +52,22 @@ class PollSink:
         self._arrived.set()
 
     def send_cancel(self, attempts: Attempts) -> None:
-        """Take back what was not fetched yet. For the rest, the next heartbeat compares what the
-        worker runs with what it holds."""
+        """Drop the attempts that were not fetched yet. The worker learns of the others at its next
+        heartbeat."""
         gone = set(attempts)
         self.jobs = [job for job in self.jobs if (job.job_id, job.attempt) not in gone]
 
     def send_stop(self, attempts: Attempts) -> None:
-        """The next heartbeat tells; what was not fetched yet is not handed out any more."""
+        """Withdraw the attempts that were not fetched yet. The next heartbeat stops the others."""
         unfetched = {(job.job_id, job.attempt) for job in self.jobs}
         self.withdrawn += [attempt for attempt in attempts if attempt in unfetched]
         self.send_cancel(attempts)
 
     def send_woken(self, attempts: Attempts) -> None:
-        """The next heartbeats tell."""
+        """Do nothing, because heartbeat responses carry this information."""
 
     def send_drain(self) -> None:
-        """The next heartbeat tells."""
+        """Do nothing, because the next heartbeat response tells the worker to drain."""
 
     def heard(self) -> None:
         """Does nothing, as nothing here waits for heartbeats."""
@@ -80,11 +83,11 @@ class PollSink:
         return taken
 
     def look(self) -> None:
-        """Whoever waits for an arrival goes on, to see what has changed."""
+        """Wake the waiting poll, so that it checks its conditions again."""
         self._arrived.set()
 
     async def arrival(self, wait_s: float) -> None:
-        """Return when something came or time is up."""
+        """Wait until the sink is woken or `wait_s` has passed."""
         self._arrived.clear()
         try:
             async with asyncio.timeout(wait_s):
@@ -94,8 +97,8 @@ class PollSink:
 
 
 class PollingWorkers:
-    """Sessions of polling workers, on top of the registry. Raises KeyError for an unknown worker
-    and NotLeader where the registry does."""
+    """Manages the sessions of polling workers through the registry. Methods raise KeyError for an
+    unknown worker, and NotLeader on a follower."""
 
     def __init__(
         self, raft: RaftState, registry: WorkerRegistry, clock: Clock, ttl_ms: int
@@ -106,7 +109,7 @@ class PollingWorkers:
         self._ttl_ms = ttl_ms
 
     async def register(self, spec: WorkerSpec) -> int:
-        """The new worker's id."""
+        """Register a polling worker and return its id."""
         worker_id, _ = await self._registry.register(spec, 0, [], PollSink())
         return worker_id
 
@@ -117,8 +120,9 @@ class PollingWorkers:
         wait_s: float,
         is_gone: Callable[[], bool] = lambda: False,
     ) -> list[Assignment]:
-        """Up to `maximum` jobs; waits up to `wait_s` for the first one. Whoever `is_gone` waits no
-        longer (after `look`) and gets none."""
+        """Return up to `maximum` jobs, and wait up to `wait_s` for the first. If `is_gone`
+        reports that the client has disconnected, return no jobs. Call `look` to have that
+        checked at once."""
         session, sink = self._session(worker_id)
         session.seen_ms = self._clock.monotonic_ms()
         if not sink.jobs and not session.draining:
@@ -135,7 +139,7 @@ class PollingWorkers:
         return sink.fetch(maximum, session.seen_ms)
 
     def look(self, worker_id: int) -> None:
-        """Its client may have left."""
+        """Wake the worker's poll, so that it checks whether its client has disconnected."""
         session = self._registry.sessions.get(worker_id)
         if session is not None and isinstance(session.sink, PollSink):
             session.sink.look()
@@ -147,7 +151,7 @@ class PollingWorkers:
             await self._registry.release(worker_id, ids, attempts)
 
     async def _release_withdrawn(self, worker_id: int, sink: PollSink) -> None:
-        """The worker never got these attempts, so it will not report their end."""
+        """Release stopped attempts that the worker never fetched, and so will never report."""
         attempts, sink.withdrawn = sink.withdrawn, []
         if attempts:
             ids, numbers = [i for i, _ in attempts], [a for _, a in attempts]
@@ -157,10 +161,10 @@ class PollingWorkers:
         self, session: Session, sink: PollSink, maximum: int, wait_s: float,
         is_gone: Callable[[], bool],
     ) -> None:  # fmt: skip
-        """Wait in pieces, so that a long poll goes on counting as a sign of life."""
+        """Wait for jobs in short intervals, so that a long poll keeps the worker alive."""
         loop = asyncio.get_running_loop()
         until = loop.time() + wait_s
-        piece_s = self._ttl_ms / 3000
+        interval_s = self._ttl_ms / 3000
         while not sink.jobs and not sink.moved and not is_gone():
             if sink.withdrawn:
                 await self._release_withdrawn(session.worker_id, sink)
@@ -169,17 +173,17 @@ class PollingWorkers:
             if left_s <= 0:
                 return
             self._registry.grant(session.worker_id, maximum - session.credit)
-            await sink.arrival(min(left_s, piece_s))
+            await sink.arrival(min(left_s, interval_s))
             session.seen_ms = self._clock.monotonic_ms()
 
     async def heartbeat(self, worker_id: int, running: Attempts) -> Beat:
-        """`running` are the attempts at the worker. Jobs that were handed out but never arrived are
-        taken back after one TTL."""
+        """Handle a heartbeat that lists the worker's `running` attempts. Jobs that were handed out
+        but are still not listed after one TTL are released."""
         session, sink = self._session(worker_id)
         now_ms = session.seen_ms = self._clock.monotonic_ms()
         held = self._registry.held(worker_id)
         await self._take_back_missing(worker_id, sink, held, set(running), now_ms)
-        await self._see_ended(worker_id, sink, set(running))
+        await self._release_cancelled(worker_id, sink, set(running))
         await self._release_withdrawn(worker_id, sink)
         row = self._raft.state.tables.workers.get(worker_id)
         cancelled = self._raft.state.tables.stopping.at_worker(worker_id)
@@ -193,15 +197,16 @@ class PollingWorkers:
             await slices.step()
         stopping = [each for each in running if each in asked and each[0] not in cancelled]
         tells_again, sink.is_new_leader = sink.is_new_leader, False
-        # Again and again, as answers may be lost. A worker that hears none for so long is gone.
+        # Repeat wake-ups for one TTL, because responses may be lost. After that the worker is lost
+        # too.
         since_ms = self._raft.state.now_ms - self._ttl_ms
         woken = [(i, a) for i, a in running if functions.is_woken(i, since_ms)]
         return Beat(gone, stopping, row is None or row.draining, tells_again, woken)
 
-    async def _see_ended(
+    async def _release_cancelled(
         self, worker_id: int, sink: PollSink, claimed: set[tuple[int, int]]
     ) -> None:
-        """Cancelled jobs hold what they have until the worker names them no more."""
+        """Release the cancelled attempts that the worker no longer lists as running."""
         ended = [attempt for attempt in sink.cancelled if attempt not in claimed]
         if ended:
             await self._registry.release(worker_id, [i for i, _ in ended], [a for _, a in ended])
@@ -223,7 +228,7 @@ class PollingWorkers:
             await self._registry.release(worker_id, missing, [held[job_id] for job_id in missing])
 
     def _session(self, worker_id: int) -> tuple[Session, PollSink]:
-        """The worker's session with its sink, made anew after a failover."""
+        """Return the worker's session and sink, and recreate them after a failover."""
         if not self._raft.is_leader:
             raise NotLeader(self._raft.leader_http)
         row = self._raft.state.tables.workers.get(worker_id)

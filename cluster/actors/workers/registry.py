@@ -1,7 +1,7 @@
-"""The leader's registry of workers: registration, results, credits.
+"""The leader's registry of workers, which handles registration, results and credit.
 
-Turns what workers say into commands. Decides retries here, through policy, because the log carries
-decisions only. Does not know sockets: a `Sink` takes what is sent back.
+It turns workers' reports into commands. Retries are decided here, because the log carries only
+decisions. The registry knows nothing of sockets, and sends to each worker through a `Sink`.
 """
 
 from __future__ import annotations
@@ -44,14 +44,17 @@ log = logging.getLogger("quorate.workers")
 
 Attempts = list[tuple[int, int]]
 
-TELL_MS = 2_000  # so long a worker that has come has to say what goes on there
-AT_ONCE = 2_000  # of the attempts of a worker; others run in between
-SEND_AWAY_S = 0.2  # so long the next leader is waited for, so that workers need not look for it
+TELL_MS = 2_000  # The time that a reconnected worker has to report its overrunning attempts.
+AT_ONCE = 2_000  # Attempts to process before yielding to the event loop.
+SEND_AWAY_S = 0.2  # How long to wait for a new leader, so that workers can be redirected to it.
 
 
 class WorkerRegistry:
-    """All sessions of this leader. Every method that changes state raises NotLeader elsewhere,
-    Overloaded when too much is queued, OutcomeUnknown when the answer got lost."""
+    """The sessions of all workers on this leader.
+
+    Methods that change the state raise NotLeader on a follower, Overloaded if too much is queued,
+    and OutcomeUnknown if the result of the proposal was lost.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class WorkerRegistry:
         reconnect_grace_ms: int,
         rng: random.Random | None = None,
     ) -> None:
-        """`rng` draws the jitter of retries; simulation gives a seeded one."""
+        """`rng` generates retry jitter. Simulations pass a seeded generator."""
         self.sessions: dict[int, Session] = {}
         self.capacity = Capacity(lambda: raft.state)
         self.completions = Completions(raft, proposer)
@@ -76,19 +79,19 @@ class WorkerRegistry:
         self._verdicts = Verdicts(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
         self._watch: Callable[[Session], None] = lambda session: None
-        self._sent_away: list[Sink] = []
+        self._to_redirect: list[Sink] = []
         raft.on_leadership(self._on_leadership)
-        raft.on_leader(lambda leader: self._send_away() if leader is not None else None)
+        raft.on_leader(lambda leader: self._redirect_workers() if leader is not None else None)
         raft.on_effects(
             self._on_effects, "jobs_stopped", "jobs_stopping", "workers_changed", "workers_left"
         )
 
     def on_capacity(self, wake: Callable[[], None]) -> None:
-        """`wake` is called when a worker may take more."""
+        """Set the callback for when a worker can take more jobs."""
         self._wake = wake
 
     def on_watch(self, watch: Callable[[Session], None]) -> None:
-        """`watch` is called with a session that is new, or that may be silent for less long."""
+        """Set the callback for when a session is new or its liveness deadline has moved earlier."""
         self._watch = watch
 
     # -- registration ----------------------------------------------------------------------------
@@ -96,7 +99,8 @@ class WorkerRegistry:
     async def register(
         self, spec: WorkerSpec, known_id: int, running: Attempts, sink: Sink
     ) -> tuple[int, Attempts]:
-        """Returns the worker id and those of `running` that are not this worker's any more."""
+        """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
+        longer owns."""
         proof = LeadershipProof(self._raft, self._proposer)
         held_before, claimed = self.held(known_id), set[tuple[int, int]]()
         gone, kept = list[tuple[int, int]](), set[int]()
@@ -108,22 +112,23 @@ class WorkerRegistry:
             gone += [each for each in some if held_before.get(each[0]) != each[1]]
             kept.update([each[0] for each in some if held_before.get(each[0]) == each[1]])
         has_all = len(kept) == len(held_before)
-        worker_id = await self._book_registration(spec, known_id)
+        worker_id = await self._commit_registration(spec, known_id)
         try:
-            await proof.confirm()  # a replaced leader would have it drop what the next one gave it
-        except (ReadError, OutcomeUnknown):  # it may be done again: a worker has one registration
+            # A deposed leader would make the worker drop jobs from the new leader.
+            await proof.confirm()
+        except (ReadError, OutcomeUnknown):  # Retrying is safe, because registration is idempotent.
             raise NotLeader(None) from None
-        self._require_leader()  # or this session would outlive the leadership it belongs to
+        self._require_leader()  # A session must not outlive this leadership.
         old = self.sessions.get(worker_id)
         if old is not None and old.sink is not None and old.sink is not sink:
             old.sink.close_moved(self._raft.leader_http)
-        # Without a sink until all is settled, so that nothing is sent before the answer.
+        # The session gets its sink last, so that nothing is sent before the registration response.
         session = Session(worker_id, None, self._clock.monotonic_ms(), self._grace_ms)
         self.add(session)
-        while True:  # more may commit meanwhile
+        while True:  # More assignments may commit during each release.
             held = self.held(worker_id)
             if has_all and held == held_before:
-                break  # looking at each would take long: there may be 100,000
+                break  # Skip the slow comparison. A worker may have 100,000 attempts.
             # Assigned, but the assignment never reached the worker: nobody runs these.
             missing = [attempt for attempt in held.items() if attempt not in claimed]
             if not missing:
@@ -137,7 +142,7 @@ class WorkerRegistry:
         ended = held_before.items() - held.items() if held != held_before else ()
         return worker_id, gone + [attempt for attempt in ended if attempt in claimed]
 
-    async def _book_registration(self, spec: WorkerSpec, known_id: int) -> int:
+    async def _commit_registration(self, spec: WorkerSpec, known_id: int) -> int:
         row = self._raft.state.tables.workers.get(known_id)
         if row is not None and row.spec == spec:
             self._require_leader()
@@ -151,8 +156,8 @@ class WorkerRegistry:
         return result.worker_id
 
     def held(self, worker_id: int) -> dict[int, int]:
-        """The attempts that the state sees at this worker: `{job id: attempt}`, also those of
-        cancelled jobs that still go on."""
+        """Return the worker's attempts in the state as `{job id: attempt}`. This includes cancelled
+        jobs that have not stopped yet."""
         return held_by(self._raft.state, worker_id)
 
     def _require_leader(self) -> None:
@@ -160,18 +165,19 @@ class WorkerRegistry:
             raise NotLeader(self._raft.leader_http)
 
     async def drain(self, worker_id: int) -> bool:
-        """Give the worker nothing more; it is told to finish and leave. False: unknown worker."""
+        """Tell the worker to finish its jobs and leave. Return False if the worker is unknown."""
         result = await self._proposer.propose(DrainWorker(worker_id))
         return result is not Rejected.UNKNOWN_WORKER
 
     async def leave(self, worker_id: int) -> bool:
-        """The worker says goodbye; what it still holds returns without consuming an attempt."""
+        """Remove a worker that shuts down cleanly. Its jobs are requeued without using up an
+        attempt."""
         result = await self._proposer.propose(RemoveWorker(worker_id, False, "left"))
         return result is not Rejected.UNKNOWN_WORKER
 
     async def lose(self, worker_id: int, reason: str) -> None:
-        """The worker is taken for dead. What its jobs have said is kept with their attempts, for
-        the next leader does not know it."""
+        """Remove a worker that is presumed dead. The live logs of its jobs are saved with their
+        attempts, because they exist only in this leader's memory."""
         held, seen_ms = self.held(worker_id), self.last_seen_ms(worker_id) or self._now_ms()
         session, texts = self.sessions.get(worker_id), self._live.log_texts(held)
         if session is not None and self.outages.takes(session, self.sessions.values(), len(held)):
@@ -182,7 +188,7 @@ class WorkerRegistry:
     # -- liveness --------------------------------------------------------------------------------
 
     def seen(self, worker_id: int) -> None:
-        """Any sign of life."""
+        """Record that the worker is alive."""
         if (session := self.sessions.get(worker_id)) is None:
             return
         was_blocked = session.blocked_seconds > 0
@@ -192,32 +198,35 @@ class WorkerRegistry:
             self._wake()
 
     def blocked(self, worker_id: int, seconds: float) -> bool:
-        """The worker's watchdog speaks: a task holds up its interpreter. False: unknown worker."""
+        """Record a watchdog's report that a task blocks the worker's interpreter. Return False if
+        the worker is unknown."""
         self._require_leader()
         if (session := self.sessions.get(worker_id)) is None:
             return worker_id in self._raft.state.tables.workers
         if not session.blocked_seconds:
             log.warning("a task holds up worker w%d: no answer for %.0f s", worker_id, seconds)
-        session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()  # it cannot come back
+        # A blocked worker cannot reconnect.
+        session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()
         session.blocked = session.seen_ms, seconds
-        self.capacity.dismiss(session)  # it would not even hear of a job
+        self.capacity.dismiss(session)  # A blocked worker would not read new jobs.
         self._troubles.lags(session)
         if session.sink is not None:
             session.sink.heard()
         return True
 
     def blocked_seconds(self, worker_id: int) -> float | None:
-        """How long the worker's interpreter has answered nobody, None if it does."""
+        """Return how long the worker's interpreter has been blocked, or None if it is
+        responsive."""
         session = self.sessions.get(worker_id)
         return (session.blocked_seconds or None) if session is not None else None
 
     def overrunning_jobs(self, worker_id: int) -> list[int]:
-        """Jobs that go on there although their time is over."""
+        """Return the ids of the worker's jobs that still run after their timeout."""
         session = self.sessions.get(worker_id)
         return sorted(job_id for job_id, _ in session.over) if session is not None else []
 
     def gauges(self) -> dict[str, float]:
-        """How many workers are blocked by a task, and how many attempts go on beyond their time."""
+        """Count the blocked workers, and the attempts that still run after their timeout."""
         sessions = self.sessions.values()
         return {
             "workers_blocked": sum(1 for session in sessions if session.blocked_seconds),
@@ -225,13 +234,13 @@ class WorkerRegistry:
         }
 
     def overrunning(self, worker_id: int, attempts: Attempts) -> None:
-        """All attempts that go on at the worker although their time is over."""
+        """Replace the set of the worker's attempts that still run after their timeout."""
         if (session := self.sessions.get(worker_id)) is not None:
             session.over = frozenset(attempts)
 
     def may_still_run(self, job: Job) -> bool:
-        """Whether another attempt could begin beside this one, whose time is over. A worker that is
-        away comes back and tells, or is lost; then its jobs are free."""
+        """Return whether this timed-out attempt may still be running, so that a retry would overlap
+        it. For a disconnected worker this is True until it reconnects or is removed."""
         session = self.sessions.get(job.worker_id)
         if session is None:
             return False
@@ -240,7 +249,7 @@ class WorkerRegistry:
         return self._clock.monotonic_ms() - session.connected_ms < TELL_MS
 
     def add(self, session: Session) -> None:
-        """From now on this is the worker's session."""
+        """Make this the worker's session, replacing any earlier one."""
         old = self.sessions.get(session.worker_id)
         if old is not None:
             self.capacity.dismiss(old)
@@ -248,13 +257,13 @@ class WorkerRegistry:
         self._watch(session)
 
     def connect(self, session: Session, sink: Sink) -> None:
-        """From now on `sink` gets what is sent to this worker."""
+        """Attach the sink through which messages are sent to this worker."""
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
         self.follow_offer(session)
 
     def disconnected(self, worker_id: int, sink: Sink) -> None:
-        """The connection broke: the worker has a grace period to come back."""
+        """Record a broken connection, and start the worker's grace period for reconnecting."""
         session = self.sessions.get(worker_id)
         if session is not None and session.sink is sink:
             self.capacity.dismiss(session)
@@ -264,13 +273,13 @@ class WorkerRegistry:
             self._watch(session)
 
     def has_shown(self, worker_id: int, key: str) -> None:
-        """Note whether the worker has shown a key."""
+        """Record whether the worker has presented an API key."""
         session = self.sessions.get(worker_id)
         if session is not None:
             session.has_key = bool(key)
 
     def lacks_key(self, worker_id: int) -> bool:
-        """Whether this leader knows the worker, but not with a key."""
+        """Return whether the worker has a session but has presented no API key."""
         session = self.sessions.get(worker_id)
         return session is not None and not session.has_key
 
@@ -279,22 +288,23 @@ class WorkerRegistry:
         return session is not None and session.sink is not None
 
     def last_seen_ms(self, worker_id: int) -> int | None:
-        """Epoch ms of the last sign of life, as far as this leader knows."""
+        """Return when this leader last heard from the worker, in epoch milliseconds."""
         session = self.sessions.get(worker_id)
         if session is None:
             return None
         return self._clock.now_ms() - (self._clock.monotonic_ms() - session.seen_ms)
 
     def wake(self) -> None:
-        """Whoever gives out jobs looks again."""
+        """Wake the dispatcher."""
         self._wake()
 
     def grant(self, worker_id: int, credit: int) -> None:
-        """The worker can take `credit` more jobs than before (negative: fewer)."""
+        """Add `credit`, which may be negative, to the number of jobs that the worker can take."""
         session = self.sessions.get(worker_id)
         if session is not None:
             had, session.credit = session.credit, max(session.credit + credit, 0)
-            if credit > 0 and (not had or session.is_kept):  # else nothing has waited for it
+            # Otherwise no job was waiting for this credit.
+            if credit > 0 and (not had or session.is_kept):
                 self._wake()
 
     # -- results ---------------------------------------------------------------------------------
@@ -307,17 +317,18 @@ class WorkerRegistry:
         outputs: list[bytes | None] | None,
         logs: list[str | None] | None,
     ) -> list[int]:
-        """Book successes; returns the refused (stale) ids."""
+        """Commit successes. Return the ids of the jobs whose attempts were stale."""
         answer = Awaited[list[int]]()
         self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, answer))
         return await answer.future
 
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
-        """Book failures and decide when, if at all, each is retried; returns the refused ids."""
+        """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
         refused: list[int] = []
         if (session := self.sessions.get(worker_id)) is not None:
             self._troubles.failed(session, errors)
-            session.has_culprit |= session.blocked_seconds > 0  # only its watchdog can say so
+            # Only the watchdog can report for a blocked worker.
+            session.has_culprit |= session.blocked_seconds > 0
         for command in self._verdicts.commands(worker_id, errors):
             refused += await self._settle(command)
         return refused
@@ -325,19 +336,20 @@ class WorkerRegistry:
     async def checkpoint(
         self, worker_id: int, items: Sequence[tuple[int, int, bytes]]
     ) -> list[int]:
-        """Keep how far attempts have come; returns the ids of those that are stale, or too many."""
+        """Save checkpoints. Return the ids of the jobs whose checkpoint was stale or over the
+        limit."""
         job_ids, attempts, states = map(list, zip(*items, strict=True))
         return await self._settle(SaveCheckpoints(worker_id, job_ids, attempts, states))
 
     async def release(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
-        """Take jobs back unfinished; no attempt is consumed. Returns the refused ids."""
+        """Requeue unfinished jobs without using up an attempt. Return the rejected ids."""
         return await self._settle(ReleaseJobs(worker_id, job_ids, attempts))
 
     async def _settle(self, command: Command) -> list[int]:
         result: Result = await self._proposer.propose(command)
         if isinstance(result, Settled):
             return result.refused
-        raise Overloaded(f"the result was not booked: {result!r}")
+        raise Overloaded(f"the job's result was not recorded: {result!r}")
 
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
@@ -347,7 +359,7 @@ class WorkerRegistry:
     def progress(
         self, worker_id: int, items: Sequence[tuple[int, int, float | None, str | None]]
     ) -> list[int]:
-        """Show progress of running attempts; returns the stale ids."""
+        """Record the progress of running attempts. Return the ids of the stale ones."""
         self._require_leader()
         refused = []
         for job_id, attempt, fraction, message in items:
@@ -358,8 +370,8 @@ class WorkerRegistry:
         return refused
 
     def log(self, worker_id: int, items: Sequence[tuple[int, int, str, bool]]) -> list[int]:
-        """Show live log text of running attempts; the durable log comes with the result. True: it
-        is all that the attempt has said so far. Returns the stale ids."""
+        """Record live log text of running attempts, and return the ids of the stale ones. An item
+        whose flag is True replaces the attempt's log. The durable log comes with the result."""
         refused = []
         for job_id, attempt, text, is_all in items:
             if self.runs(worker_id, job_id, attempt):
@@ -369,7 +381,8 @@ class WorkerRegistry:
         return refused
 
     def runs(self, worker_id: int, job_id: int, attempt: int) -> bool:
-        """Whether this worker is at the attempt; 0 stands for whoever holds it, as in results."""
+        """Return whether this worker is running the attempt. A `worker_id` of 0 matches any
+        worker."""
         job = self._raft.state.tables.jobs.get(job_id)
         if job is None or job.state != lifecycle.RUNNING or job.attempt != attempt:
             return False
@@ -383,15 +396,15 @@ class WorkerRegistry:
         sessions, self.sessions = self.sessions, {}
         self.completions.failures.clear()
         self.capacity.clear()
-        self._sent_away += [s.sink for s in sessions.values() if s.sink is not None]
+        self._to_redirect += [s.sink for s in sessions.values() if s.sink is not None]
         if self._raft.leader_http is not None:
-            self._send_away()
-        elif self._sent_away:
-            asyncio.get_running_loop().call_later(SEND_AWAY_S, self._send_away)
+            self._redirect_workers()
+        elif self._to_redirect:
+            asyncio.get_running_loop().call_later(SEND_AWAY_S, self._redirect_workers)
 
-    def _send_away(self) -> None:
-        """Workers of a leadership that has ended are told where to go."""
-        sinks, self._sent_away = self._sent_away, []
+    def _redirect_workers(self) -> None:
+        """Redirect this former leader's workers to the new leader."""
+        sinks, self._to_redirect = self._to_redirect, []
         for sink in sinks:
             sink.close_moved(self._raft.leader_http)
 
@@ -417,17 +430,18 @@ class WorkerRegistry:
                 gone.sink.close_moved(self._raft.leader_http)
 
     def _catch_up(self, worker_id: int, session: Session) -> None:
-        """Tell the worker what it was told while it was away, or by the last leader."""
+        """Resend the drain and stop requests that the worker may have missed while disconnected."""
         self._follow_change(worker_id)
-        self._ask_again(session, asked_to_stop(self._raft.state, worker_id))
+        self._resend_stops(session, asked_to_stop(self._raft.state, worker_id))
 
-    def _ask_again(self, session: Session, to_stop: Iterator[Attempts]) -> None:
-        """Part by part: what it is asked from now on, it is told at once."""
+    def _resend_stops(self, session: Session, to_stop: Iterator[Attempts]) -> None:
+        """Resend stop requests, one batch per turn of the event loop. New requests are sent
+        directly."""
         asked, is_here = next(to_stop, None), self.sessions.get(session.worker_id) is session
         if asked is not None and session.sink is not None and is_here:
             if asked:
                 session.sink.send_stop(asked)
-            asyncio.get_running_loop().call_soon(self._ask_again, session, to_stop)
+            asyncio.get_running_loop().call_soon(self._resend_stops, session, to_stop)
 
     def _follow_change(self, worker_id: int) -> None:
         session = self.sessions.get(worker_id)
@@ -441,7 +455,8 @@ class WorkerRegistry:
                 session.sink.send_drain()
 
     def follow_offer(self, session: Session) -> None:
-        """Let the worker be given what it offers, unless it drains, is away, kept or blocked."""
+        """Update whether the worker can be given jobs. It cannot while it is draining,
+        disconnected, reserved for a quarantined job or blocked."""
         row = self._raft.state.tables.workers.get(session.worker_id)
         is_free = self.sessions.get(session.worker_id) is session and not session.is_closed
         if row is None or row.draining or session.sink is None or not is_free:

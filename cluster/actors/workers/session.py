@@ -1,4 +1,4 @@
-"""What the leader remembers of a worker. Liveness stays here, out of the log."""
+"""The leader's in-memory record of one worker. Liveness data is never written to the log."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ if TYPE_CHECKING:
 
 
 class Session:
-    """One registered worker, connected or not. Times are monotonic ms.
+    """One registered worker, connected or not. Times are monotonic milliseconds.
 
-    `sink` is None while it is not connected; `credit` is how many more jobs it may be sent. While
-    it can be given jobs it is in a pool, which keeps it in the order of its credit."""
+    `sink` is None while the worker is disconnected. `credit` is how many more jobs it may be sent.
+    A worker that can be given jobs belongs to a pool, which orders its members by credit.
+    """
 
     __slots__ = (
         "_credit",
@@ -46,24 +47,25 @@ class Session:
         self.gone_since_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
         self.look_slot: int | None = None  # see `Watch`
-        self.is_last = False  # it gets what others have no room for: see `Troubles`
-        self.is_kept = False  # for one job alone: see `Quarantine`
-        self.has_culprit = False  # the job was named that held it up for good
-        self.polls = False  # it grants credit for one poll at a time
+        self.is_last = False  # Gets jobs only when other workers are full. See `Troubles`.
+        self.is_kept = False  # Reserved for a single job. See `Quarantine`.
+        self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
+        self.polls = False  # Grants credit for one poll at a time.
         self.connected_ms = 0
-        self.has_key = False  # it shows one that is known
-        self.over: frozenset[tuple[int, int]] = frozenset()  # attempts that go on after their time
-        self.blocked = (-1, 0.0)  # when its watchdog spoke for it, and of how many seconds
+        self.has_key = False  # Has presented a known API key.
+        # Attempts that still run after their timeout.
+        self.over: frozenset[tuple[int, int]] = frozenset()
+        self.blocked = (-1, 0.0)  # (time of the watchdog's last report, seconds blocked)
 
     @property
     def blocked_seconds(self) -> float:
-        """How long its interpreter had answered nobody when last heard of; 0 if it does."""
+        """How long the worker's interpreter was blocked at the last report, or 0 if responsive."""
         at_ms, seconds = self.blocked
         return seconds if at_ms == self.seen_ms else 0.0
 
     @property
     def is_closed(self) -> bool:
-        """To new jobs: it is kept for one, or would not even hear of them."""
+        """Whether the worker takes no new jobs, because it is reserved or blocked."""
         return self.is_kept or self.blocked_seconds > 0
 
     @property
@@ -81,7 +83,8 @@ class Session:
         self._credit = credit
 
     def enter(self, pool: Pool | None) -> None:
-        """Be found by whoever looks for free capacity there, or nowhere."""
+        """Move the session to `pool`, where the dispatcher finds it. None removes it from its
+        pool."""
         if self.pool is not None:
             self.pool.drop(self, self._credit)
         if pool is not None:
@@ -89,7 +92,7 @@ class Session:
         self.pool = pool
 
     def refund(self, credit: int) -> None:
-        """Jobs that were to be sent were not. A lost connection's credit is gone anyway, and a
-        poll's may be: it must not lure jobs to a worker that does not wait for them."""
+        """Return the credit for jobs that were not sent after all. Disconnected and polling workers
+        get no refund, because they may no longer be waiting for jobs."""
         if self.sink is not None and not self.polls:
             self.credit += credit

@@ -1,8 +1,10 @@
-"""Finds waits that would never end, as what is waited for needs what only the waiting job gives
-back: a lock, its own end, a slot, or whatever holds it back at a gate.
+"""Detects deadlocks between jobs.
 
-Workers hold no slot for a job that waits for others, up to a bound. So a job that calls itself
-thousands of times ends up with all slots held by jobs that wait for one that needs a slot.
+A wait is deadlocked if its target needs something that only the waiting job can release: a lock, a
+slot, capacity under a limit, or that job's own completion.
+
+Workers lend out the slots of waiting jobs, but only up to a limit. So a job that calls itself
+thousands of levels deep also deadlocks, because waiting jobs end up holding every slot.
 """
 
 from __future__ import annotations
@@ -24,34 +26,36 @@ from cluster.machine.workflows.table import Workflow
 from cluster.policy.dispatch import Taken, taken
 from cluster.projections.job_facts import facts_of
 
-LENT_MAX = 1_000  # slots of jobs that wait, which a worker gives to others
-LOOKED_AT_MAX = 20_000  # if there is more to look at, it is not known
+LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
+LOOKED_AT_MAX = 20_000  # The search gives up on a larger wait-for graph.
 ITEMS_SEEN_MAX = 1_000
-ITEMS_MAX = 10  # jobs at each end of a step's list: all have to end, and one that cannot is enough
+ITEMS_MAX = 10  # Jobs sampled from each end of a step's list. One stuck job blocks the whole step.
 
 
 class StepJobs(NamedTuple):
-    """Jobs of one step of a workflow, which ends when they have."""
+    """The jobs of one workflow step. The step ends when all of them have ended."""
 
     ids: tuple[int, ...]
 
 
 class Places(NamedTuple):
-    """Several places of one lock at once."""
+    """A request for several permits of one lock at once."""
 
     lock: str
     number: int
 
 
-# The end of a job or a workflow, a lock, a slot for jobs of a queue and name, a place at a gate, or
-# the end of a step.
+# A node of the wait-for graph: a job or workflow id, a lock, a slot for a (queue, task) pair,
+# capacity at a gate, or a workflow step.
 Thing = Awaited | Places | tuple[str, str] | Taken | StepJobs
-Needs = Sequence[Sequence[Thing]]  # one of each of these
+# Every inner list must be satisfied, each by any one of its items.
+Needs = Sequence[Sequence[Thing]]
 GOES_ON: Needs = ()
 
 
 class Standstills:
-    """Of the moment: make it where it is asked for."""
+    """Searches the current wait-for graph. It caches results, so create a new instance per
+    check."""
 
     def __init__(self, state: State, registry: WorkerRegistry, live: LiveBoard) -> None:
         self._state = state
@@ -60,13 +64,16 @@ class Standstills:
         self._awaited = live.awaited
         self._keeping = live.keeping
         self._waiting = live.waiting
-        # Thousands of jobs may be alike, and wait for the same.
+        # A cache, because thousands of similar jobs may wait at the same gates.
         self._at_gates: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
 
     def circle(self, waiter: int, wanted: Awaited) -> list[Thing]:
-        """The way from what this job would wait for back to the job, which it ends with; empty if
-        there is none. Of all who wait in a circle only those are told whose wait is for something
-        that has not begun, or all of them would fail."""
+        """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
+        none.
+
+        A cycle is reported only to a job whose target has not started. Otherwise every job in the
+        cycle would fail.
+        """
         job = self._tables.jobs.get(wanted) if isinstance(wanted, int) else None
         if job is not None and job.state == lifecycle.RUNNING:
             return []
@@ -75,27 +82,29 @@ class Standstills:
         while left and waiter in stuck:
             thing = left.popleft()
             if thing == waiter:
-                way: list[Thing] = [thing]
-                while way[-1] != wanted:
-                    way.append(before[way[-1]])
-                return [] if self._is_told(way[-3:-1]) else way[::-1]
+                path: list[Thing] = [thing]
+                while path[-1] != wanted:
+                    path.append(before[path[-1]])
+                return [] if self._detects_itself(path[-3:-1]) else path[::-1]
             for other in (each for some in stuck.get(thing, ()) for each in some):
                 if before.setdefault(other, thing) is thing:
                     left.append(other)
         return []
 
-    def _is_told(self, after: Sequence[Thing]) -> bool:
-        """Whether the job of the workflow that is waited for has begun: then it waits itself."""
+    def _detects_itself(self, after: Sequence[Thing]) -> bool:
+        """Return whether the awaited workflow's job has started, and so detects the cycle
+        itself."""
         job_id, step = after if len(after) > 1 else (0, 0)
         job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
         return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
 
     def _stuck(self, waiter: int, wanted: Awaited) -> dict[Thing, Needs]:
-        """All that could never go on if this job waited for nothing but that, with what each
-        needs."""
+        """Return the nodes that could never proceed if `waiter` waited only for `wanted`, each with
+        its needs."""
         needs: dict[Thing, Needs] = {waiter: [[wanted]]}
-        lacks = Counter[Thing]({waiter: 1})  # so many of its needs nobody meets, as far as is known
-        askers: dict[Thing, list[tuple[Thing, int]]] = {wanted: [(waiter, 0)]}
+        # The number of each node's needs that are not yet known to be met.
+        lacks = Counter[Thing]({waiter: 1})
+        dependents_of: dict[Thing, list[tuple[Thing, int]]] = {wanted: [(waiter, 0)]}
         found, free = list[Thing]([wanted]), list[Thing]()
         for thing in found:
             if thing in needs:
@@ -109,14 +118,14 @@ class Standstills:
                 free.append(thing)
             for number, some in enumerate(needs[thing]):
                 for each in some:
-                    askers.setdefault(each, []).append((thing, number))
+                    dependents_of.setdefault(each, []).append((thing, number))
                 found += some
             if len(needs) > LOOKED_AT_MAX:
                 return {}
         met = set[tuple[Thing, int]]()
         for thing in free:
             del needs[thing]
-            for need in askers.get(thing, ()):
+            for need in dependents_of.get(thing, ()):
                 if need not in met:
                     met.add(need)
                     lacks[need[0]] -= 1
@@ -125,8 +134,11 @@ class Standstills:
         return needs
 
     def _holders(self, thing: str | Places, waiter: int, wanted: Awaited) -> Needs:
-        """The jobs that have the lock, unless one of them, or a program, may give it back before it
-        ends: a lock that a job took by itself stays taken only while it waits inside."""
+        """Return the jobs that hold the lock, or GOES_ON if a holder may release it without ending.
+
+        A holder that is not a job may release it at any time. A job that acquired the lock in its
+        own code is certain to keep it only while it waits inside the locked section.
+        """
         lock, places = thing if isinstance(thing, Places) else (thing, 1)
         row, holders = self._tables.locks.by_name.get(lock), list[Thing]()
         if row is None or row.has_room(places):
@@ -162,8 +174,8 @@ class Standstills:
         return self._gates(job) if job.state == lifecycle.READY else GOES_ON
 
     def _called(self, job: Job) -> Needs:
-        """One of the jobs that a function has called, if it has left its worker until then. It goes
-        on by itself if anything else may come."""
+        """Return the needs of a suspended durable function: any one of the jobs that it called.
+        Return GOES_ON if something else, such as a timer, can resume it."""
         functions = self._tables.functions
         row = functions.find(job.id) if functions.is_away(job.id, job.attempt) else None
         called = [wait.awaited_job for wait in row.waits] if row is not None else []
@@ -171,17 +183,18 @@ class Standstills:
         return [called] if called and all(called) and not sleeps else GOES_ON
 
     def _gates(self, job: Job) -> Needs:
-        """A slot, and what the gates that hold the job say that they need."""
-        like = job.kind.lane, self._tables.job_keys.jobs.get(job.id)
-        if like not in self._at_gates:
+        """Return the needs of a ready job: a slot, and capacity at each gate that blocks it."""
+        cache_key = job.kind.lane, self._tables.job_keys.jobs.get(job.id)
+        if cache_key not in self._at_gates:
             view = views.job(self._state, job.id)
             assert view is not None
             found = taken(facts_of(view), WaitingTakers(self._state, self._waiting, job))
-            self._at_gates[like] = [[job.kind.lane], *([each] for each in found)]
-        return self._at_gates[like]
+            self._at_gates[cache_key] = [[job.kind.lane], *([each] for each in found)]
+        return self._at_gates[cache_key]
 
     def _steps(self, row: Workflow) -> Needs:
-        """As long as one of its steps goes on, the others may not matter. An event may come."""
+        """Return the needs of a workflow, which can proceed if any running step can. A step that
+        waits for an event is never stuck."""
         steps = list[StepJobs]()
         for step, plan in zip(row.steps, row.plans, strict=True):
             if step.state == lifecycle.RUNNING and plan.wait is not None:
@@ -195,7 +208,7 @@ class Standstills:
         return [steps] if steps and not row.paused_ms else GOES_ON
 
     def _jobs_of(self, job_id: int, runs: Mapping[int, tuple[int, int]]) -> StepJobs:
-        """The first and the last ones that are not over, as far as they are found soon."""
+        """Sample a step's unfinished jobs from both ends of its list, with bounded effort."""
         jobs = self._tables.jobs
         every = [range(first, first + count) for first, (count, _) in runs.items()]
         every = every or [range(job_id, job_id + 1)]
@@ -207,7 +220,8 @@ class Standstills:
         return StepJobs(tuple(found))
 
     def _before(self, job: Job) -> Iterator[Sequence[Thing]]:
-        """What has to be free, or over, before the job may start."""
+        """Yield the locks that must be free, or the jobs that must end, before this job can
+        start."""
         turn, locks = self._tables.turns.get(job.id), self._tables.locks
         if turn is not None and turn.place:
             for name, n in turn.wants.items():
@@ -217,11 +231,12 @@ class Standstills:
             yield from ([other] for other in self._tables.dependents.open_of(job.id))
 
     def _slots(self, lane: tuple[str, str]) -> Needs:
-        """The jobs in all slots, where each worker has lent out as many as it can. Jobs that run in
-        processes keep theirs, so those are taken like places at a gate."""
+        """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. Jobs
+        that run in processes never lend their slots, so those slots are treated like a gate's
+        capacity."""
         members, free = self._registry.capacity.serving(*lane)
         if free or not members:
-            return GOES_ON  # a worker may come
+            return GOES_ON  # A slot is free, or a worker may still join.
         holders, is_lent = list[int](), False
         for session in self._registry.sessions.values():
             row = self._tables.workers.get(session.worker_id)
@@ -237,8 +252,8 @@ class Standstills:
         return self._one_of(holders) if is_lent else [[Taken("slot", "", tuple(holders))]]
 
     def _one_of(self, waiting: Sequence[int]) -> Needs:
-        """One of these jobs, which all wait for others. Among thousands there is mostly one that
-        waits for a job at work: then nobody looks further."""
+        """Return a need for any one of these waiting jobs. As a shortcut, return GOES_ON if one of
+        them waits for a job that is making progress."""
         jobs, awaited = self._tables.jobs, self._awaited
         for thing in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
             job = jobs.get(thing) if isinstance(thing, int) and thing not in awaited else None
@@ -248,7 +263,8 @@ class Standstills:
 
 
 def _job_of(owner: str) -> tuple[int, bool]:
-    """The job that has a lock, 0 for a program; whether it took the lock by itself."""
+    """Parse a lock's owner name. Return the job id (0 if the owner is no job), and whether the
+    job's own code acquired the lock."""
     kind, _, rest = owner.partition(" ")
     number, _, place = rest.partition(" ")
     return int(number) if kind == "job" and number.isdecimal() else 0, bool(place)

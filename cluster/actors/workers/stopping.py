@@ -1,4 +1,4 @@
-"""Attempts that were asked to stop, and whose end is awaited."""
+"""Finds the attempts that were asked to stop and have not ended yet."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ def is_stopping(job: Job) -> bool:
 
 
 def cancelled_since(state: State, assigned: Sequence[int]) -> list[Job]:
-    """Of jobs that no worker was told of yet, those that are cancelled and hold what they got."""
+    """Return those of the newly assigned jobs that were cancelled before they were sent. They still
+    hold their slots and limits."""
     stopping = state.tables.stopping.by_job
     return [stopping[job_id].letter.job for job_id in assigned if job_id in stopping]
 
 
 def held_by(state: State, worker_id: int) -> dict[int, int]:
-    """The attempts that go on at a worker as far as the state knows."""
+    """Return the worker's attempts in the state as `{job id: attempt}`, including cancelled
+    ones."""
     row = state.tables.workers.get(worker_id)
     return {} if row is None else row.running | state.tables.stopping.at_worker(worker_id)
 
 
 def asked_to_stop(state: State, worker_id: int) -> Iterator[list[tuple[int, int]]]:
-    """The jobs of a worker that were asked to stop, the cancelled ones first. Yields in between, as
-    a worker may have 100,000."""
+    """Yield the worker's attempts that were asked to stop, cancelled jobs first. They come in
+    batches, because a worker may have 100,000 jobs."""
     if cancelled := state.tables.stopping.at_worker(worker_id):
         yield list(cancelled.items())
     worker = state.tables.workers.get(worker_id)

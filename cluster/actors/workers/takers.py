@@ -1,7 +1,7 @@
-"""Who holds what a waiting job needs, as far as these jobs wait for others themselves.
+"""Helps deadlock detection find limits and resources that are held only by waiting jobs.
 
-A limit, or a worker's resources, are given back when a job ends. Where all who have them wait, and
-what they wait for needs the same, nobody would ever go on.
+A job releases its share of a limit or resource when it ends. If all holders are waiting for jobs
+that need the same limit or resource, none of them can ever continue.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from cluster.policy.dispatch import Taken
 
 
 class Waiting:
-    """The jobs that wait for others, by what they have: one index for all who ask. It follows
-    `awaited` whenever it is asked for."""
+    """An index of waiting jobs by the limits and workers that they occupy. Each query first brings
+    it up to date with `awaited`."""
 
     def __init__(self, awaited: Mapping[int, object]) -> None:
         self._awaited = awaited
-        self._known: dict[int, tuple[Subject | int, ...]] = {}  # also by worker, for its resources
+        # An int is the id of the worker whose resources the job uses.
+        self._known: dict[int, tuple[Subject | int, ...]] = {}
         self._having: defaultdict[Subject | int, dict[int, None]] = defaultdict(dict)
 
     def forget(self) -> None:
-        """Other limits count from now on."""
+        """Clear the index, because the limits have changed."""
         self._known.clear()
         self._having.clear()
 
@@ -57,13 +58,14 @@ class Waiting:
 
 
 def _demands(state: State, job: Job) -> list[Demand]:
-    """All limits that count this job."""
+    """Return all limits that apply to this job."""
     tables = state.tables
     return demands(tables, job.kind.lane) + key_demands(tables, tables.job_keys.asks(job.id))
 
 
 class WaitingTakers:
-    """Of what one job needs: see `Takers` of the gates."""
+    """Finds the waiting jobs that hold what one job needs. Implements the gates' `Takers`
+    protocol."""
 
     def __init__(self, state: State, waiting: Waiting, job: Job) -> None:
         self._state = state
@@ -77,9 +79,9 @@ class WaitingTakers:
             if subject.kind != kind or demand.room(state.tables, now_ns):
                 continue
             if limit.paused_ms or not 0 < limit.concurrency <= running:
-                continue  # people or time open it
+                continue  # An operator or the passing of time unblocks this limit.
             takers = self._waiting.having(state, subject)
-            if kind == "breaker":  # only the one that tries counts
+            if kind == "breaker":  # Only the circuit breaker's probe job counts.
                 probe_id = state.tables.breakers.open[subject].probe_id
                 takers = (probe_id,) * (probe_id in self._waiting)
             if len(takers) >= running:
@@ -87,7 +89,8 @@ class WaitingTakers:
                 yield Taken(kind, name, takers)
 
     def of_resources(self) -> Iterator[Taken]:
-        """One job that goes on is enough, at whichever worker."""
+        """Yield the holders of the job's resources, unless a holder on any suitable worker is not
+        waiting."""
         tables = self._state.tables
         wants, found = tables.job_keys.wants(self._job.id), list[int]()
         if wants is None:

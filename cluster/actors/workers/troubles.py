@@ -1,8 +1,8 @@
-"""Workers that fail or lag get what others have no room for, for a while.
+"""Temporarily deprioritises workers that fail jobs or lag.
 
-A worker whose disk is full fails its jobs at once, so it always has free slots and would get most
-of what comes. Nobody is shut out for it: where all others are full it still gets its share, and
-where all fail, as the jobs are to blame, nothing changes.
+A worker with a full disk fails its jobs at once, so it always has free slots and would attract most
+new jobs. A deprioritised worker still gets jobs when all others are full. If the jobs are at fault,
+all workers are deprioritised, which changes nothing.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Callable, Sequence
 from cluster.actors.services import AttemptError
 from cluster.actors.workers.session import Session
 
-FAILURES = 5  # attempts in a row that failed and may be tried again
+FAILURES = 5  # Consecutive retryable failures that deprioritise a worker.
 LAST_S = 30.0
 
 
 class Troubles:
     def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
-        """`failures` forgets a worker when it succeeds; `follow` is called with a session that is
-        served otherwise from now on."""
+        """`failures` counts consecutive failures by worker id, and is reset elsewhere on a success.
+        `follow` is called with a session whose priority has changed."""
         self._failures = failures
         self._follow = follow
 

@@ -1,4 +1,4 @@
-"""Tells workers that waits of their functions have ended."""
+"""Notifies workers when a wait of one of their durable functions has ended."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ if TYPE_CHECKING:
 
 
 def telling_woken(raft: RaftState, registry: WorkerRegistry) -> WorkerRegistry:
-    """From now on. Only the leader has sessions; who hears nothing looks now and then."""
-    raft.on_effects(partial(_tell, registry), "functions_told")
+    """Start sending wake-ups to workers, and return `registry`. Only the leader has sessions. A
+    worker that misses a wake-up finds out by polling."""
+    raft.on_effects(partial(_send_wakeups, registry), "functions_told")
     return registry
 
 
-def _tell(registry: WorkerRegistry, effects: Effects, index: int) -> None:
+def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> None:
     by_worker: dict[int, list[tuple[int, int]]] = {}
     for worker_id, job_id, attempt in effects.functions_told:
         by_worker.setdefault(worker_id, []).append((job_id, attempt))

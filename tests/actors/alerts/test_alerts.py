@@ -146,7 +146,7 @@ async def test_an_undo_that_fails_for_good_is_an_incident_until_somebody_sees_to
         await client.alerts.set("half", "undos", 1, notify=["ops"], quiet=0)
         async with Worker(app, nodes=client.transport.nodes, slots=2, grace=0):
             run = await client.workflows.submit("order", steps)
-            text = f"1 workflow is not wholly undone, the last one is {run.id} (order)"
+            text = f"1 workflow is not completely undone; the latest is {run.id} (order)"
             assert (await people.next())["data"]["text"] == text
         undo = (await client.workflows.get(run.id)).step("charge").undo
         assert undo is not None
@@ -162,13 +162,17 @@ async def test_many_at_a_time_are_one_message(tmp_path: Path) -> None:
         jobs = [await client.submit("send", queue=f"q{n}") for n in range(8)]
         await client.alerts.set("full", "waiting", 1, queue="*", notify=["ops"], quiet=0)
         told = await people.next()
-        assert "1 job waits for a worker; so it is with 7 others: q1, q2" in told["data"]["text"]
+        assert (
+            "1 job waits for a worker; the same applies to 7 others: q1, q2" in told["data"]["text"]
+        )
         assert (await client.alerts.get("full")).open == 8
         for job in jobs:
             await client.jobs.cancel(job.id)
         told = await people.next()
         assert told["type"] == "alert.over"
-        assert told["data"]["text"].endswith("; so it is with the 7 others that were told with it")
+        assert told["data"]["text"].endswith(
+            "; the same applies to the 7 others that were reported with it"
+        )
         while (await client.alerts.get("full")).open:
             pass  # each answer takes a moment
         assert people.got.empty()
@@ -298,8 +302,8 @@ async def test_a_check_in_that_stays_away_is_told(tmp_path: Path) -> None:
         assert (told["checkin"], told["text"]) == ("backup", "its last run failed: disk full")
         async with web.head(tells) as answer:
             assert answer.status == 204
-        assert (await people.next())["data"]["text"] == "it is heard of in time"
+        assert (await people.next())["data"]["text"] == "it checks in on time"
         await client.checkins.set("sync", every_seconds=1, grace_seconds=1)
         assert "never heard of" in (await people.next())["data"]["text"]
         await client.checkins.delete("sync")
-        assert "no such check-in" in (await people.next())["data"]["text"]
+        assert "check-in no longer exists" in (await people.next())["data"]["text"]

@@ -151,4 +151,4 @@ def test_a_worker_keeps_no_lane_that_is_empty_and_hears_when_it_is_not() -> None
         node.submit(3)
         assert served.look()
         assert [job.id for job in served.take(9)] == [first, first + 1, first + 2]
-        assert not served.look() and not served._restless
+        assert not served.look() and not served._volatile

@@ -156,7 +156,7 @@ async def test_a_jump_is_refused_told_once_and_the_others_are_asked_at_once(
     await asyncio.sleep(1.5)
     assert rig.watch.gauges()["clock_refused"] == 0
     assert rig.watch.warnings() == []
-    assert "followed again, it is back" in caplog.records[-1].getMessage()
+    assert "followed again, it has returned" in caplog.records[-1].getMessage()
     await rig.stop()
 
 
@@ -420,7 +420,7 @@ async def test_members_that_booked_other_things_are_named(caplog: pytest.LogCapt
     rig.others.marks["c"] = {"64": 5, "128": 5}
     await asyncio.sleep(15)
     (warning,) = agreement.warnings()
-    assert "other things than c, since log entry 64" in warning
+    assert "differs from that of c, since log entry 64" in warning
     assert [each.message for each in caplog.records if each.levelname == "ERROR"] == [warning]
     assert rig.watch.gauges()["quorate_members_differing"] == 1
     rig.others.marks["c"] = {"64": 1_064}  # it was rebuilt

@@ -1,1 +1,9 @@
-"""Ready queues: which jobs may be assigned next, in order. Rebuilt from state."""
+"""The ready queues, which order the jobs that can be assigned next.
+
+`ReadyQueues` is a projection that can always be rebuilt from the state. Its terms:
+
+* A *lane* holds the ready jobs of one queue and task, with one FIFO (*level*) per priority.
+* A *span* stands for consecutive jobs of a block, without a row for each.
+* A `KeyedLane` holds jobs with keys. A *line* holds those of its jobs that have the same keys.
+* An entry whose job is no longer ready is *stale*, and is dropped lazily.
+"""

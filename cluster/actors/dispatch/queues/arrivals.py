@@ -1,6 +1,7 @@
-"""Jobs that became ready and are in no lane yet: a worker may leave a hundred thousand at once.
+"""Buffers newly ready jobs and adds them to their lanes in batches.
 
-They find their lanes in portions, one a round, so that no round holds the loop for long.
+A lost worker can make 100,000 jobs ready at once. One batch per round keeps the event loop
+responsive.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from cluster.machine.jobs.keys.table import JobKeys, KeyRow
 from cluster.machine.jobs.storage.rows import SpecRow
 from cluster.machine.tables import Block, Job
 
-KINDS_AT_ONCE = 1_000  # jobs of a portion that has keys, or whose kinds take turns
-PLAIN_AT_ONCE = 10_000  # jobs of one that has neither
-LOOKS = 10  # jobs of a block that take as long as one outside, if none wants a certain worker
+KINDS_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
+PLAIN_AT_ONCE = 10_000  # The batch size for all other jobs.
+LOOKS = 10  # Without requirements, this many jobs in a block cost as much as one row.
 
-PLACED_AT_ONCE = 300  # jobs that may each want another worker: then each finds a lane of its own
+PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
 kind_of, _id_of = attrgetter("kind"), attrgetter("id")
 
 
 class Part(Span):
-    """Of a block that takes too long in one go. It looks like a block."""
+    """A part of a block that is too large for one batch. It has the same interface as a block."""
 
     __slots__ = ()
 
@@ -52,7 +53,7 @@ Arrival = Job | Block | Part
 
 
 def has_left(entry: Arrival, functions: Functions) -> TypeGuard[Job]:
-    """Whether it is a function that had left its worker to wait, and goes on."""
+    """Return whether the entry is a suspended durable function that is now resuming."""
     return isinstance(entry, Job) and functions.is_away(entry.id, entry.attempt)
 
 
@@ -67,7 +68,8 @@ class Arrivals:
         self._waiting.clear()
 
     def pass_on(self, entries: Sequence[Job | Block], keys: JobKeys) -> Sequence[Arrival]:
-        """What of these is to find its lane now. Nobody overtakes who waits already."""
+        """Return the entries to add to lanes now, and buffer the rest. Arrival order is
+        preserved."""
         is_short = not self._waiting and len(entries) <= PLAIN_AT_ONCE
         if keys.placed and any(_is_long(entry, keys) for entry in entries):
             is_short = False
@@ -77,7 +79,7 @@ class Arrivals:
         return self.next(keys)
 
     def next(self, keys: JobKeys) -> list[Arrival]:
-        """The next portion, without those that were cancelled meanwhile."""
+        """Return the next batch, without jobs that are no longer ready."""
         waiting = self._waiting
         if waiting and not isinstance(waiting[0], Job) and _is_long(waiting[0], keys):
             first, *rest = _cut(waiting.popleft())
@@ -96,7 +98,7 @@ def _is_long(entry: Arrival, keys: JobKeys) -> bool:
 
 
 def _cut(entry: Arrival) -> list[Part]:
-    """The next portion of it, and what is left."""
+    """Split a block into the next batch and the remainder."""
     assert not isinstance(entry, Job)
     block, ids = entry.block if isinstance(entry, Part) else entry, [*entry.ids()]
     parts = [ids[:PLACED_AT_ONCE], ids[PLACED_AT_ONCE:]]
@@ -104,12 +106,12 @@ def _cut(entry: Arrival) -> list[Part]:
 
 
 def have_none(keyed: Mapping[int, KeyRow], entries: Sequence[Arrival]) -> bool:
-    """Whether these are jobs of which none has keys."""
+    """Return whether all entries are single jobs without keys."""
     return set(map(type, entries)) == {Job} and keyed.keys().isdisjoint(map(_id_of, entries))
 
 
 def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
-    """How many of them may find their lanes in one go."""
+    """Return how many of the entries fit into one batch."""
     if keys.jobs and not have_none(keys.jobs, entries):
         looks = 1 if keys.placed else LOOKS
         weights = accumulate(1 if isinstance(e, Job) else 1 + e.live // looks for e in entries)

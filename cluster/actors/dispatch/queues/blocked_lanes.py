@@ -1,7 +1,7 @@
-"""Jobs with keys that were looked at: in line with their like, and what these lines wait for.
+"""Parks jobs whose keys are at a limit.
 
-A line whose keys are at a limit stands with those that wait for the same thing; when that has room
-again, the first of them comes back. So a million jobs that may not start cost nothing.
+Jobs with the same keys form a `Line`. A blocked line is parked under the limit that blocks it. When
+that limit has capacity again, its first line is unparked. So blocked jobs cost nothing.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from cluster.policy.dispatch.shares import Shares
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed import KeyedLane
 
-LOOKED_AT_ONCE = 10_000  # jobs that are put in line in one round; others run before the next
+LOOKED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
 turns = count(1)
 
 
 class Line(Lane):
-    """Jobs with the same keys. Of its places in heaps only that of the last `turn` counts; 0: it
-    has none. `counted` of its jobs may start as far as is known."""
+    """A FIFO of jobs with the same keys.
+
+    Only the heap entry with the line's current `turn` is valid, and 0 means that there is none.
+    `counted` estimates how many of its jobs can start.
+    """
 
     __slots__ = ("asks", "counted", "home", "row", "turn", "urgency")
 
@@ -38,26 +41,27 @@ class Line(Lane):
         self.asks: Asks = row.asks if row is not None else ()
         self.turn = 0
         self.counted = 0
-        self.urgency = 0.0  # the priority of the first job, when it was looked at
+        self.urgency = 0.0  # The priority of the first job when the line was last queued.
 
 
 Standing = tuple[HeadKey, int, Line]
 
 
 class BlockedLanes:
-    """Lines that wait for limits, of all lanes: by what they wait for, the most urgent first."""
+    """The parked lines of all lanes, by the limit that blocks them, the most urgent first."""
 
     def __init__(self) -> None:
-        self.room: Room | None = None  # of a leader
-        self.limits: Room | None = None  # the same while anything is limited
+        self.room: Room | None = None  # The dispatcher's view of the limits.
+        self.limits: Room | None = None  # Equal to `room` while any limit exists, otherwise None.
         self._waiting: dict[Subject, list[Standing]] = {}
-        self._opening: list[tuple[int, Subject]] = []  # when rates let the next job start
-        self.shares: dict[str, Shares] = {}  # by queue, of those that keys share
-        self.keyed: Mapping[int, KeyRow] = {}  # who has keys, as the state knows it
+        # A heap of times at which rate limits reopen.
+        self._opening: list[tuple[int, Subject]] = []
+        self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
+        self.keyed: Mapping[int, KeyRow] = {}  # The state's keys by job id.
         self.now_ms = 0  # when this round began
-        self.looks_left = LOOKED_AT_ONCE  # jobs that may still be put in line in this round
-        self.unsorted: dict[KeyedLane, None] = {}  # whose jobs all have to be put in line
-        # Those whose jobs want something of their worker, and which have got one; None: nobody asks
+        self.looks_left = LOOKED_AT_ONCE  # This round's remaining budget for sorting.
+        self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
+        # Lanes with requirements that have received a job. None disables tracking.
         self.placed_news: dict[KeyedLane, None] | None = None
 
     def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: Line) -> None:
@@ -69,12 +73,12 @@ class BlockedLanes:
             heappush(self._opening, (opens_ms, subject))
 
     def settle(self, job_ids: Sequence[int]) -> None:
-        """The state tells what became of jobs that were taken."""
+        """Release the capacity reserved for these jobs, whose outcome the state now shows."""
         settled = self.room.settle(job_ids) if self.room is not None else ()
         self.free(settled)
 
     def free(self, places: Iterable[KeyUsage | Subject]) -> None:
-        """Somebody gave these back."""
+        """Unpark lines that wait for these keys, which have capacity again."""
         if not self._waiting:
             return
         for place in [each for each in places if each.is_awaited]:
@@ -85,11 +89,11 @@ class BlockedLanes:
                 place.is_awaited = False
 
     def pull(self, subject: Subject) -> None:
-        """The first line that waits for this comes back, if there is room for it."""
+        """Unpark the first line that waits for `subject`, if its limit has capacity."""
         waiting, room = self._waiting.get(subject), self.room
         if waiting is None:
             return
-        if subject.kind == "breaker":  # whether it has closed is found out by the first of them
+        if subject.kind == "breaker":  # Unpark all. Each line checks the circuit breaker itself.
             self._open(subject)
             return
         while waiting:
@@ -104,7 +108,8 @@ class BlockedLanes:
             del self._waiting[subject]
 
     def look(self, now_ms: int) -> None:
-        """A round begins: who waits for a moment that has come goes on."""
+        """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
+        reopened."""
         self.now_ms = now_ms
         self.looks_left = LOOKED_AT_ONCE
         while self.unsorted and self.looks_left > 0:
@@ -121,8 +126,7 @@ class BlockedLanes:
 
     @property
     def opens_ms(self) -> int:
-        """The next moment that somebody waits for, 0 if there is none, 1: there is more to do at
-        once."""
+        """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
         if self.unsorted or self.looks_left <= 0:
             return 1
         while self._opening and self._opening[0][1] not in self._waiting:
@@ -130,11 +134,11 @@ class BlockedLanes:
         return self._opening[0][0] if self._opening else 0
 
     def order(self, queue: str) -> Order:
-        """In which order its jobs start."""
+        """Return the order in which the queue's jobs start."""
         return self.room.order(queue) if self.room is not None else Order()
 
     def sharing(self, queue: str) -> tuple[str, Shares] | None:
-        """By which key the queue is shared, and whose turn it is."""
+        """Return the queue's fair-share key and its accounts, or None if it has no such key."""
         fair_by = self.room.fair_by(queue) if self.room is not None else ""
         if not fair_by:
             self.shares.pop(queue, None)
@@ -145,7 +149,8 @@ class BlockedLanes:
         return fair_by, shares
 
     def open_all(self, name: str = "") -> None:
-        """Limits have changed, of the key of this name or of any."""
+        """Unpark all lines that wait for the key `name`, or for any key, because limits have
+        changed."""
         for subject in [each for each in self._waiting if name in ("", each.name)]:
             self._open(subject)
 

@@ -1,7 +1,7 @@
-"""How many jobs limits let start now, as the leader sees it: what the state says, less what it gave
-out and the log has not booked yet.
+"""Computes how many more jobs the limits allow, including the leader's assignments in flight.
 
-The machine has the last word. This view only has to be right where nobody else assigns.
+The state machine still enforces every limit. This view only avoids proposals that it would
+reject.
 """
 
 from __future__ import annotations
@@ -21,38 +21,41 @@ from cluster.machine.tables import Job
 from cluster.plan import COUNT_MAX
 
 LaneKey = tuple[str, str]
-NO_TENANT = "default"  # what belongs to none
+NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
 
 
 class Room:
-    """`opens_ms` is the next moment at which a rate lets somebody start who was held since the last
-    `look`, 0 if there is none; `is_short`: somebody was held who waits for the end of a job."""
+    """The leader's view of the free capacity under each limit.
+
+    Two fields describe the jobs that were blocked since the last `look`. `opens_ms` is when a rate
+    limit next lets one start, or 0. `is_short` means that one waits for a running job to end.
+    """
 
     def __init__(self, state: Callable[[], State], now_ms: Callable[[], int]) -> None:
         self._state = state
         self._now_ms = now_ms
-        # By job that is not booked yet, the one place that it takes, or all of them.
+        # By job id, the usage counters that its in-flight assignment has increased.
         self._given: dict[int, KeyUsage | Places] = {}
-        # Of those who do not cost one start each: how many more, or less, and where.
+        # For in-flight jobs whose rate cost is not 1, the difference on each counter.
         self._costs: dict[int, Sequence[tuple[KeyUsage, int]]] = {}
-        self._lanes: dict[Subject, KeyUsage] = {}  # of queues and names: what is under way there
+        self._lanes: dict[Subject, KeyUsage] = {}  # In-flight counters for queue and task limits.
         self.opens_ms = 0
         self.is_short = False
         self.tenants = frozenset[str]()
-        self._keys_mark: object = None  # of those whose tenants these are
+        self._keys_mark: object = None  # The version of the API keys that `tenants` was read from.
 
     @property
     def is_limited(self) -> bool:
-        """Whether anything is, so that nobody else has to ask further."""
+        """Whether any limit or open circuit breaker exists. If not, callers skip all checks."""
         tables = self._state().tables
         return len(tables.limits) > 0 or len(tables.breakers.open) > 0
 
     def look(self) -> None:
-        """A round begins."""
+        """Reset `opens_ms` and `is_short` for a new round."""
         self.opens_ms, self.is_short = 0, False
 
     def forget(self) -> None:
-        """Nothing is under way."""
+        """Drop all in-flight reservations."""
         for taken in self._given.values():
             for place in taken.places if isinstance(taken, KeyUsage) else taken:
                 place.going = place.extra = 0
@@ -63,11 +66,12 @@ class Room:
     # -- queues and names ------------------------------------------------------------------------
 
     def limits(self, lane: LaneKey) -> bool:
-        """Whether the queue or the name is limited."""
+        """Return whether any limit applies to the lane's queue or task."""
         return bool(demands(self._state().tables, lane))
 
     def has_for_new(self, lane: LaneKey, count: int) -> bool:
-        """Whether so many more may start, and it does not matter which, or where."""
+        """Return whether `count` new jobs can start with no fair-share or sticky routing
+        decision."""
         tables = self._state().tables
         asked = demands(tables, lane)
         limit = tables.limits.queues.get(lane[0])
@@ -79,8 +83,8 @@ class Room:
         return True
 
     def of(self, lane: LaneKey, *, is_entered: bool = False) -> int:
-        """How many jobs of this queue and name may start now. Rates count the beginnings of
-        functions, and not when they go on."""
+        """Return how many jobs of this lane can start now. Pass `is_entered` for resuming durable
+        functions, which rate limits do not count."""
         room = COUNT_MAX
         for demand in demands(self._state().tables, lane):
             some, opens_ms = self._under(demand.unrated() if is_entered else demand)
@@ -92,11 +96,12 @@ class Room:
         return room
 
     def _under(self, demand: Demand) -> tuple[int, int]:
-        """How many may start; if none, the moment at which the next one may, 0: when one ends."""
+        """Return how many jobs one limit allows and, if none, when it reopens (0: when a job
+        ends)."""
         limit, subject, running, cost = demand
         if limit.paused_ms:
             return 0, 0
-        if not limit.rate.count:  # then no moment matters, and the clock costs more than the rest
+        if not limit.rate.count:  # Without a rate limit, skip the costly clock read.
             place = self._find(subject) if self._given else None
             return limit.room(running + (place.going if place is not None else 0), 0, 0), 0
         now_ns = self._now_ms() * MS_NS
@@ -114,15 +119,15 @@ class Room:
     # -- keys ------------------------------------------------------------------------------------
 
     def may(self, row: KeyRow) -> bool:
-        """Whether a job with these keys may start now."""
+        """Return whether a job with these keys can start now."""
         tables = self._state().tables
         if tables.breakers.open or tables.limits.odd_keys:
             return self.under(row.asks)[0] > 0
         return tables.limits.lets(row.places, going=True)
 
     def under(self, asks: Asks) -> tuple[int, Subject | None, int]:
-        """How many jobs with these keys may start now; if none, what they wait for and until when,
-        0: until a job ends."""
+        """Return how many jobs with these keys can start now. If none can, also return the blocking
+        limit and when it reopens (0: when a job ends)."""
         least = COUNT_MAX
         for demand in key_demands(self._state().tables, asks):
             room, opens_ms = self._under(demand)
@@ -132,7 +137,7 @@ class Room:
         return least, None, 0
 
     def closed(self, subject: Subject) -> int | None:
-        """Until when nothing with this key may start, as `under`; None: something may."""
+        """Return when this key's limit reopens (0: when a job ends), or None if it is open."""
         tables = self._state().tables
         limit = tables.limits.of_key(subject) if subject.kind == "key" else None
         if limit is None:
@@ -142,12 +147,12 @@ class Room:
         return None if room else opens_ms
 
     def most(self, asks: Asks) -> int:
-        """So many of them run at a time."""
+        """Return the lowest concurrency limit among these keys."""
         asked = key_demands(self._state().tables, asks)
         return min([each.limit.concurrency or COUNT_MAX for each in asked], default=COUNT_MAX)
 
     def share(self, lane: LaneKey, row: KeyRow) -> float:
-        """Which part jobs with these keys have of what runs of the lane."""
+        """Return the fraction of the lane's running jobs that have these keys."""
         tables = self._state().tables
         queue, task = tables.queues.get(lane[0]), tables.task_names.get(lane[1])
         running = min(each.running if each is not None else 0 for each in (queue, task))
@@ -155,7 +160,7 @@ class Room:
         return min(max(own, 1) / max(running, 1), 1.0)
 
     def fair_by(self, queue: str) -> str:
-        """The key whose values share the queue; "" if none does."""
+        """Return the queue's fair-share key, or "" if it has none."""
         limit = self._state().tables.limits.queues.get(queue)
         return limit.fair_by if limit is not None else ""
 
@@ -166,22 +171,23 @@ class Room:
 
     @property
     def sticky(self) -> dict[str, str]:
-        """By queue, the key whose values each have a worker of their own."""
+        """The sticky routing key of each queue that has one."""
         queues = self._state().tables.limits.queues
         return {name: limit.sticky_by for name, limit in queues.items() if limit.sticky_by}
 
     @property
     def has_weights(self) -> bool:
-        """Whether some queue gets more than others."""
+        """Whether any queue has a weight."""
         return any(limit.weight for limit in self._state().tables.limits.queues.values())
 
     def queue_weight(self, queue: str) -> int:
-        """How much the queue gets beside others."""
+        """Return the queue's weight, which defaults to 1."""
         limit = self._state().tables.limits.queues.get(queue)
         return (limit.weight if limit is not None else 0) or 1
 
     def has_new_tenants(self) -> bool:
-        """Whether there are others than when this was asked last; cheap where no key changed."""
+        """Refresh `tenants`, and return whether it changed. This is cheap if no API key has
+        changed."""
         keys = self._state().tables.keys
         if keys.mark is self._keys_mark:
             return False
@@ -195,12 +201,12 @@ class Room:
         return tenant if dot and tenant in self.tenants else ""
 
     def tenant_weight(self, tenant: str) -> int:
-        """How much a tenant gets beside others."""
+        """Return the tenant's weight, which defaults to 1."""
         limit = self._state().tables.limits.tenants.get(tenant or NO_TENANT)
         return (limit.weight if limit is not None else 0) or 1
 
     def weight(self, name: str, value: str) -> int:
-        """How much this value of the key gets of what is shared."""
+        """Return the fair-share weight of one key value, which defaults to 1."""
         limit = self._state().tables.limits.of_key(Subject("key", name, value))
         return (limit.weight if limit is not None else 0) or 1
 
@@ -209,7 +215,7 @@ class Room:
     def give(
         self, lane: LaneKey, jobs: Sequence[Job], asks: Asks = (), *, is_entered: bool = False
     ) -> None:
-        """These were taken and will be assigned."""
+        """Reserve capacity for jobs that were taken and will be assigned."""
         tables = self._state().tables
         asked = demands(tables, lane)
         if is_entered:
@@ -217,11 +223,11 @@ class Room:
         if asks:
             asked += key_demands(tables, asks)
         if asked:
-            self._book(ids_of(jobs), asked)
+            self._reserve(ids_of(jobs), asked)
 
     def admit(self, lane: LaneKey, job_ids: Sequence[int], apart: Container[KeyRow | None]) -> int:
-        """How many of the first of these jobs may start by their keys, none of which is `apart`.
-        They count as taken."""
+        """Reserve capacity for the leading jobs that their keys allow, and return how many that
+        are. Stop at the first job whose keys are in `apart`."""
         tables = self._state().tables
         limits, keyed, given = tables.limits, tables.job_keys.jobs, self._given
         of_lane = demands(tables, lane)
@@ -234,7 +240,7 @@ class Room:
                 asked = key_demands(tables, row.asks) if row is not None else []
                 if not all(self._under(demand)[0] for demand in asked):
                     break
-                self._book((job_id,), of_lane + asked)
+                self._reserve((job_id,), of_lane + asked)
             elif type(row) is KeyUsage:
                 if row.running + row.going >= each_may(row.name, COUNT_MAX) and not may(row):
                     break
@@ -249,9 +255,8 @@ class Room:
             admitted += 1
         return admitted
 
-    def _book(self, job_ids: Sequence[int], asked: Sequence[Demand]) -> None:
-        """Each of these jobs will take what it needs of all these. They are alike, so what they
-        take is counted once."""
+    def _reserve(self, job_ids: Sequence[int], asked: Sequence[Demand]) -> None:
+        """Reserve capacity under all limits in `asked` for each of these jobs."""
         count = len(job_ids)
         places = tuple([self._place(demand.subject) for demand in asked])
         for place in places:
@@ -273,7 +278,8 @@ class Room:
         return place
 
     def settle(self, job_ids: Sequence[int]) -> list[KeyUsage]:
-        """The state tells what became of them. Returns what was kept for them."""
+        """Drop the reservations of jobs whose outcome the state now shows. Return the affected
+        counters."""
         given, costs = self._given, self._costs
         if not given or not job_ids:
             return []
@@ -282,12 +288,12 @@ class Room:
             for place, units in costs.pop(job_id, ()):
                 place.extra -= units
         settled: list[KeyUsage] = []
-        if set(map(type, taken)) == {KeyUsage}:  # each has one key, as most that have any
+        if set(map(type, taken)) == {KeyUsage}:  # The common case: one key per job.
             settled += cast(list[KeyUsage], taken)
             for place in settled:
                 place.going -= 1
             return settled
-        if all(map(is_, taken, repeat(taken[0]))):  # as mostly: they were booked together
+        if all(map(is_, taken, repeat(taken[0]))):  # The common case: they were reserved together.
             runs = [(taken[0], len(taken))]
         else:
             runs = [(each, len(list(run))) for each, run in groupby(taken)]

@@ -1,8 +1,8 @@
-"""Ready jobs that have keys: a FIFO like others, out of which steps who may not start yet.
+"""The lane for ready jobs with keys, in which a blocked key does not hold up other keys.
 
-Jobs are taken from the FIFO as long as their keys let them. Whoever reaches its head and may not
-start joins the line of its like, see `blocked_lanes`, and holds up nobody of another key. Where
-keys share a queue, all stand in line from the start, for their turn is not that of their age.
+Jobs are taken from a FIFO while their keys allow it. A blocked job at the head moves to the line
+for its keys (see `blocked_lanes`). In a fair-share queue, all jobs go into lines at once, because
+they do not start in order of age.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STALE_MIN = 1_024
 
 
 class KeyedLane:
-    """A lane, like `Lane`, of jobs that have keys."""
+    """Ready jobs with keys, with the same interface as `Lane`."""
 
     def __init__(
         self, queue: str, name: str, held: BlockedLanes, wants: Wants | None = None
@@ -35,20 +35,21 @@ class KeyedLane:
         self.queue = queue
         self.name = name
         self._held = held
-        self.wants = wants  # what all its jobs want of their worker
+        self.wants = wants  # The worker requirements that all jobs of this lane share.
         self._order = held.order(queue) if wants is None else Order()
-        self._new = new_lane(queue, name, self._order, held)  # at whose keys nobody has looked
+        self._new = new_lane(queue, name, self._order, held)  # Jobs whose keys are not checked yet.
         self._lines: dict[KeyRow | None, Line] = {}
         self._open: list[Standing] = []
-        self._counted = 0  # of all lines in `_open`
-        self._may = COUNT_MAX  # so many jobs of the first line may start
+        self._counted = 0  # The sum of `counted` over the lines in `_open`.
+        self._may = COUNT_MAX  # How many jobs of the first line can start.
         self._stale = 0
         self._stale_max = STALE_MIN
         self._shared = held.sharing(queue)
-        self._ages: list[tuple[int, int, Line]] = []  # of a shared queue: who has been due longest
+        # In a fair-share queue, lines by their oldest job.
+        self._ages: list[tuple[int, int, Line]] = []
 
     def share_anew(self) -> None:
-        """It is shared otherwise from now on, or no more."""
+        """Reorder the lane after its queue's fair-share key or order has changed."""
         self._shared, self._ages = self._held.sharing(self.queue), []
         order = self._held.order(self.queue) if self.wants is None else Order()
         if order != self._order:
@@ -61,19 +62,22 @@ class KeyedLane:
             if turn == line.turn:
                 self.queue_up(line)
 
-    def _who(self, line: Line) -> str:
+    def _share_value(self, line: Line) -> str:
         name = self._shared[0] if self._shared is not None else ""
         return next((subject.value for subject, _ in line.asks if subject.name == name), "")
 
     def _rank(self, line: Line, head: HeadKey) -> HeadKey:
-        """Where the line stands among those of this lane."""
+        """Return the line's sort key within this lane."""
         if self._shared is None:
             return head
-        return head[0], self._shared[1].turn(self._who(line)), head[2]
+        return head[0], self._shared[1].turn(self._share_value(line)), head[2]
 
     def _seen(self, rank: HeadKey) -> HeadKey:
-        """Where the lane stands among others, by its first line. A shared queue is as old as the
-        job that has waited for longest; its lanes among themselves go by whose turn it is."""
+        """Return the lane's sort key among other lanes, given the `rank` of its first line.
+
+        A fair-share queue is as old as its oldest job. Its own lanes are ordered by fair-share
+        turn.
+        """
         if self._shared is None:
             return rank
         while self._ages:
@@ -89,13 +93,13 @@ class KeyedLane:
         ages[self.name] = self._ages[0][0] if self._ages else rank[1]
         return rank[0], min(ages.values()), rank[1]
 
-    def _tell(self) -> None:
-        """There may be another first job."""
+    def _notify_placement(self) -> None:
+        """Notify placement that this lane's first job may have changed."""
         if self.wants is not None and self._held.placed_news is not None:
             self._held.placed_news[self] = None
 
     def add(self, entry: Job | Span) -> None:
-        self._tell()
+        self._notify_placement()
         if self._shared is None or self._new:
             self._new.add(entry)
             if self._shared is not None:
@@ -104,7 +108,7 @@ class KeyedLane:
             self._line_up(entry)
 
     def sort(self) -> bool:
-        """Put all in line that are not; False: there are more than one round may look at."""
+        """Sort the new jobs into lines. Return False if this round's budget ran out first."""
         while (head := self._new.head()) is not None:
             if self._held.looks_left <= 0:
                 return False
@@ -112,7 +116,7 @@ class KeyedLane:
         return True
 
     def _line_up(self, entry: Job | Span) -> None:
-        """Each stands behind its like from now on."""
+        """Append each job of the entry to the line for its keys."""
         if isinstance(entry, Job):
             self._held.looks_left -= 1
             self._join(self._held.keyed.get(entry.id), entry)
@@ -122,9 +126,9 @@ class KeyedLane:
             self._join(row, span)
 
     def insert(self, priority: int, returning: Sequence[Entry]) -> None:
-        """As `Lane.insert`. Who has a later one of its like in line goes there: all others get
-        there from the FIFO, and so in their order."""
-        self._tell()
+        """Like `Lane.insert`. A job goes into its line if that holds a later job. Otherwise it goes
+        into the FIFO, which preserves the order."""
+        self._notify_placement()
         row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[Line, list[Entry]]()
         for entry in returning:
             parts: Iterable[tuple[KeyRow | None, Entry]] = [(None, entry)]
@@ -155,14 +159,13 @@ class KeyedLane:
             self.queue_up(line)
 
     def queue_up(self, line: Line) -> bool:
-        """The line stands among those that may start, where its first job belongs. False: all its
-        jobs have gone."""
+        """Put the line among the unblocked lines, by its first job. Return False if it is empty."""
         head = line.head()
         self._count(line, 0)
         if head is None:
             self._forget(line)
             return False
-        self._tell()
+        self._notify_placement()
         line.turn, line.urgency = next(turns), head[0]
         room = self._held.limits
         jobs = len(line)
@@ -170,7 +173,7 @@ class KeyedLane:
             jobs = min(jobs, room.most(line.asks))
         self._count(line, jobs)
         if self._shared is not None:
-            self._shared[1].join(self._who(line))
+            self._shared[1].join(self._share_value(line))
             heappush(self._ages, (head[1], line.turn, line))
         heappush(self._open, (self._rank(line, head), line.turn, line))
         return True
@@ -184,7 +187,7 @@ class KeyedLane:
         self._lines.pop(line.row, None)
 
     def head(self) -> HeadKey | None:
-        """The sort key of the next job that may start. Whoever may not steps aside."""
+        """Return the sort key of the next job that can start. Blocked jobs before it are parked."""
         new = self._new_head() if self._shared is None else None
         if not self._open:
             return new
@@ -201,7 +204,7 @@ class KeyedLane:
                 return None
             end, most = head[2] + 1, head[2] + held.looks_left
             while end < most and held.keyed.get(end) is row:
-                end += 1  # who comes right behind is often of the same key
+                end += 1  # The following jobs often have the same keys.
             held.looks_left -= end - head[2]
             entry = self._new.move_first(head[0], end)
             if row in self._lines or room is None:
@@ -211,7 +214,7 @@ class KeyedLane:
         return None
 
     def _hold(self, row: KeyRow, entry: Job | Span, head: HeadKey, room: Room) -> None:
-        """The first of its like waits for its keys."""
+        """Start a line with this entry, and park it under the limit that blocks it."""
         _, subject, opens_ms = room.under(row.asks)
         if subject is None:
             self._join(row, entry)
@@ -243,7 +246,7 @@ class KeyedLane:
                 self._forget(line)
             else:
                 self._held.park(subject, opens_ms, actual, line)
-            for other, _ in line.asks:  # what it leaves free is for others
+            for other, _ in line.asks:  # Other lines can use the keys that this line does not.
                 if other != subject:
                     self._held.pull(other)
         if self._shared is not None:
@@ -251,7 +254,7 @@ class KeyedLane:
         return None
 
     def next_timeout_ms(self) -> int:
-        """How long the next job may run; after `head` has found one."""
+        """Return the timeout of the next job. Call this only after `head` has found a job."""
         new, lined_up = self._new.head(), self._open[0] if self._open else None
         is_new = lined_up is None or (new is not None and new < lined_up[0])
         lane = self._new if lined_up is None or is_new else lined_up[2]
@@ -263,7 +266,7 @@ class KeyedLane:
         return 0
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> list[Job]:
-        """As `Lane.take`."""
+        """Remove up to `count` jobs like `Lane.take`, and reserve capacity under their limits."""
         taken: list[Job] = []
         self._may = COUNT_MAX
         room = self._held.limits
@@ -288,9 +291,9 @@ class KeyedLane:
                         until = other
             some = line.take(priority, until, wanted)
             taken += some
-            self._stale -= len(some)  # `trim` hears of them, and they are not here
+            self._stale -= len(some)  # `trim` will count these, but they leave no stale entries.
             if self._shared is not None:
-                self._shared[1].charge(self._who(line), ids_of(some), self._weight(line))
+                self._shared[1].charge(self._share_value(line), ids_of(some), self._weight(line))
             self._count(line, max(line.counted - len(some), 0))
             if not line:
                 heappop(self._open)
@@ -302,7 +305,7 @@ class KeyedLane:
         return taken
 
     def _take_new(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[Job]:
-        """Up to so many that nobody has looked at, of which `head` may start."""
+        """Take up to `count` jobs from the FIFO. Its first job, `head`, is known to be allowed."""
         room, new = self._held.limits, self._new
         if self._open and (bound is None or self._open[0][0] < bound):
             bound = self._open[0][0]
@@ -314,20 +317,20 @@ class KeyedLane:
 
     def _weight(self, line: Line) -> int:
         assert self._shared is not None
-        who, room = self._who(line), self._held.room
-        return room.weight(self._shared[0], who) if room is not None and who else 1
+        share_value, room = self._share_value(line), self._held.room
+        return room.weight(self._shared[0], share_value) if room is not None and share_value else 1
 
     def _until(self, line: Line, following: Standing | None) -> int:
-        """How many jobs the line may start until it is another one's turn."""
+        """Return how many jobs the line can start before it is another line's turn."""
         assert self._shared is not None
         if following is None or following[0][0] != self._open[0][0][0]:
             return COUNT_MAX
-        return self._shared[1].until(self._who(line), following[0][1], self._weight(line))
+        return self._shared[1].until(self._share_value(line), following[0][1], self._weight(line))
 
     def put_back(self, priority: int, row: KeyRow, jobs: list[Job]) -> None:
         if self._shared is not None:
             self._shared[1].ended([job.id for job in jobs], 0)
-        self._tell()
+        self._notify_placement()
         self._stale += len(jobs)
         line = self._lines.get(row)
         if line is None and self._shared is None:
@@ -339,7 +342,7 @@ class KeyedLane:
         self.queue_up(line)
 
     def trim(self, priority: int, gone: int) -> None:
-        """So many jobs are not ready any more: see `Lane.trim`."""
+        """Record that `gone` jobs are no longer ready. See `Lane.trim`."""
         self._new.trim(priority, gone)
         if not self._lines:
             self._stale = 0
@@ -358,26 +361,26 @@ class KeyedLane:
         self._stale_max = max(STALE_MIN, sum(map(len, self._lines.values())) // 2)
 
     def compact(self) -> int:
-        """Drop all that are not ready any more. Returns how many are left."""
+        """Drop all stale entries, and return the number of jobs that remain."""
         self._new.compact()
         self._compact_lines()
         return sum(map(len, self.lines()))
 
     def oldest_ms(self) -> int | None:
-        """When the job was due that has waited for longest."""
+        """Return the due time of the oldest job, or None if the lane is empty."""
         moments = map(due_ms, list(self.lines()))
         return min((moment for moment in moments if moment is not None), default=None)
 
     def lines(self) -> Iterator[Lane]:
-        """Those of whom nobody knows yet whether they may start come first."""
+        """Yield the FIFO of unchecked jobs, and then all lines."""
         return chain((self._new,), self._lines.values())
 
     def before(self, row: KeyRow, job: Job) -> int:
-        """How many jobs come before this one: of its like, if their keys have held one up."""
+        """Count the jobs ahead of this one: in its line if it is in one, otherwise in the FIFO."""
         return jobs_before(self._lines[row] if self.holds_apart(row, job) else self._new, job)
 
     def holds_apart(self, row: KeyRow, job: Job) -> bool:
-        """Whether it stands in line with its like."""
+        """Return whether the job is in the line for its keys."""
         return row in self._lines and not stands_in(self._new, job)
 
     @property
@@ -389,7 +392,7 @@ class KeyedLane:
         return not self._lines and not self._new
 
     def __len__(self) -> int:
-        """How many jobs may start, about."""
+        """Estimate how many jobs can start."""
         if self.head() is None:
             return 0
         return max(self._counted + (len(self._new) if self._shared is None else 0), 1)
@@ -401,7 +404,7 @@ def entry_priority(entry: Job | Span) -> int:
 
 
 def oldest_by_queue(lanes: Iterable[Lane], keyed: Iterable[KeyedLane]) -> dict[str, int]:
-    """When the oldest job of each queue was due."""
+    """Return the due time of each queue's oldest job."""
     found: dict[str, int] = {}
     for lane in lanes:
         if (at_ms := due_ms(lane)) is not None:

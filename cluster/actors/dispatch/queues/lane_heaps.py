@@ -1,10 +1,9 @@
-"""The lanes that workers of one kind serve, in the order of their first jobs.
+"""Orders the lanes that one worker pool serves by their first jobs.
 
-There may be ten thousand queues, and a round may look for a single job. So lanes stand in heaps by
-their first jobs, one for each group of those that share workers. Each tells when it got an earlier
-one; that its first one has gone is seen when its turn comes. Only lanes that change by themselves
-are looked at in every round: those of jobs with keys, those in which waiting or deadlines count,
-and whoever was at a limit.
+There may be ten thousand queues, so lanes are kept in heaps, one per fair-share group. A lane
+reports when it gets an earlier first job. A first job that is gone is noticed lazily, at the top of
+the heap. Each round re-examines only lanes that can change by themselves: those with keys, with
+aging or deadline order, or at a limit.
 """
 
 from __future__ import annotations
@@ -27,28 +26,30 @@ if TYPE_CHECKING:
 
 AnyLane = Lane | KeyedLane
 Place = tuple[HeadKey, int, AnyLane]
-Patience = Callable[[tuple[str, str], float], int]  # by lane and priority, in milliseconds
+# Maps a lane and a priority to a delay in milliseconds.
+Patience = Callable[[tuple[str, str], float], int]
 
 ALL: Group = ("", "")
 
 _head_of: Callable[[AnyLane], HeadKey | None] = methodcaller("head")
 
-HELD_BY_NOBODY = 11  # no job has this priority
+HELD_BY_NOBODY = 11  # Higher than every priority, so nothing is held back.
 STALE_MIN = 100
 
 
 def is_empty(lane: AnyLane) -> bool:
-    """Whether it has no job, nor one that is held up."""
+    """Return whether the lane has no jobs, not even blocked ones."""
     return lane.is_empty if isinstance(lane, KeyedLane) else not lane
 
 
 def room_of(room: Room, lane: AnyLane) -> int:
-    """How many jobs of the lane may start now by the limits of its queue and name."""
+    """Return how many of the lane's jobs its queue and task limits allow now."""
     return room.of(lane.key, is_entered=type(lane) is Lane and lane.is_entered)
 
 
 class LaneHeaps:
-    """What `ready.serve` told, until its `version` changes. `news` are lanes to look at."""
+    """A priority queue of lanes, valid until `ready.version` changes. `news` holds changed
+    lanes."""
 
     def __init__(
         self,
@@ -57,53 +58,52 @@ class LaneHeaps:
         offers: Callable[[AnyLane], bool] = lambda lane: True,
         patience_ms: Patience | None = None,
     ) -> None:
-        """`patience_ms`: a lane stands here as if its jobs were due so much later."""
+        """`patience_ms` ranks a lane as if its jobs were due that much later."""
         self._ready = ready
         self._offers = offers
         self._patience_ms = patience_ms
         self._head = _head_of if patience_ms is None else self._later_head
         self.news: dict[AnyLane, None] = dict.fromkeys(lanes)
-        # Where each lane stands, by the job that was its first when it was looked at; of all its
-        # places in the heap this one counts.
+        # Each lane's current heap entry. Its other entries in the heap are stale.
         self._first: dict[AnyLane, Place] = {}
         self._heaps: dict[Group, list[Place]] = {}
-        self._places = 0  # in all heaps, at most
-        self._numbers = count()  # lanes cannot be compared
-        self._restless: dict[AnyLane, None] = {}
-        self._full: dict[AnyLane, None] = {}  # of whose jobs none may start now
+        self._places = 0  # An upper bound of the entries in all heaps.
+        self._numbers = count()  # Breaks ties, because lanes are not comparable.
+        self._volatile: dict[AnyLane, None] = {}
+        self._full: dict[AnyLane, None] = {}  # Lanes that are at a limit.
 
     def look(self) -> bool:
-        """A round begins: whether there may be anything to take."""
+        """Update the heaps for a new round. Return whether there may be jobs to take."""
         self._ready.tell_news()
         if self.news:
-            self._hear()
-        for lane in [*self._restless] if self._restless else ():
-            self._see(lane)
+            self._process_news()
+        for lane in [*self._volatile] if self._volatile else ():
+            self._refresh(lane)
             if is_empty(lane):
-                del self._restless[lane]  # it tells when it gets another job
+                del self._volatile[lane]  # The lane reports when it gets another job.
         if self._full:
             full, self._full = self._full, {}
             room = self._ready.room
             for lane in full:
                 if room is None or room_of(room, lane):
-                    self._see(lane)
+                    self._refresh(lane)
                 else:
                     self._full[lane] = None
         if self._places > 2 * len(self._first) + STALE_MIN:
             self._sort_anew()
         return bool(self._first)
 
-    def _hear(self) -> None:
-        """These have another first job, or may start again, or may not any more."""
+    def _process_news(self) -> None:
+        """Process the lanes whose first job has changed, or which were paused or resumed."""
         for lane in self.news:
             if not self._offers(lane):
                 self._first.pop(lane, None)
-                self._restless.pop(lane, None)
+                self._volatile.pop(lane, None)
                 self._full.pop(lane, None)
             elif type(lane) is Lane:
-                self._see(lane)
+                self._refresh(lane)
             else:
-                self._restless[lane] = None
+                self._volatile[lane] = None
         self.news.clear()
 
     def _later_head(self, lane: AnyLane) -> HeadKey | None:
@@ -113,7 +113,7 @@ class LaneHeaps:
         return head[0], head[1] + self._patience_ms(lane.key, head[0]), head[2]
 
     def _sort_anew(self) -> None:
-        """Without places that do not count."""
+        """Rebuild the heaps without their stale entries."""
         self._heaps, self._places = {}, len(self._first)
         for place in self._first.values():
             self._heaps.setdefault(self._group_of(place[2]), []).append(place)
@@ -124,7 +124,7 @@ class LaneHeaps:
         turns = self._ready.turns
         return turns.group_of(lane.queue) if turns is not None else ALL
 
-    def _see(self, lane: AnyLane) -> None:
+    def _refresh(self, lane: AnyLane) -> None:
         head, known = self._head(lane), self._first.get(lane)
         if head is None:
             self._first.pop(lane, None)
@@ -134,21 +134,21 @@ class LaneHeaps:
             self._places += 1
 
     def __len__(self) -> int:
-        """How many lanes have jobs that may start, as far as is known."""
+        """Return how many lanes are known to have a job that can start."""
         return len(self._first)
 
     def lanes(self) -> list[AnyLane]:
-        """These, in no order."""
+        """Return the lanes that have a job that can start, in no particular order."""
         return [*self._first]
 
     def take(self, wanted: int) -> Sequence[Job]:
-        """Remove so many jobs, most urgent first, then longest due; of several groups by turns."""
+        """Remove up to `wanted` jobs, by priority and then by due time. Groups take turns."""
         held_from, turns = self._ready.held_from or HELD_BY_NOBODY, self._ready.turns
         if turns is not None and len(self._heaps) > 1:
             return turns.take(self, wanted, held_from)
         if len(self._first) == 1 and self._ready.room is None and held_from == HELD_BY_NOBODY:
             (lane,) = self._first
-            if type(lane) is Lane:  # as in most clusters at most times
+            if type(lane) is Lane:  # The common case.
                 some = lane.take_any(wanted)
                 if not lane:
                     self._first.clear()
@@ -169,7 +169,7 @@ class LaneHeaps:
         return group in self._heaps
 
     def first(self, group: Group) -> Place | None:
-        """The lane of a group whose job comes first."""
+        """Return the heap entry of the group's lane whose job comes first."""
         heap, known = self._heaps[group], self._first
         while heap:
             first = heap[0]
@@ -186,8 +186,8 @@ class LaneHeaps:
         return None
 
     def take_first(self, group: Group, wanted: int) -> Sequence[Job]:
-        """Remove up to so many jobs of the lane that `first` has just found, until it is another
-        one's turn. Where there are none it is full, and steps aside for this round."""
+        """Remove up to `wanted` jobs from the lane that `first` just found, until another lane is
+        next. If the lane is at a limit, set it aside for this round."""
         heap, room = self._heaps[group], self._ready.room
         first = heappop(heap)
         head, _, lane = first
@@ -204,10 +204,10 @@ class LaneHeaps:
             return taken
         if isinstance(lane, Lane):
             if room is not None:
-                # The other one sees to it, as some of it may wait.
+                # A keyed lane makes its own reservations.
                 room.give(lane.key, taken, is_entered=head[0] % 1 > 0)
             if not lane:
-                del self._first[lane]  # it tells when it gets another job
+                del self._first[lane]  # The lane reports when it gets another job.
                 return taken
-        heappush(heap, first)  # `first` sees what comes now
+        heappush(heap, first)  # `first` updates the entry's sort key.
         return taken

@@ -1,5 +1,4 @@
-"""What stands for a queue and a task name, found by either: a change of one among ten thousand
-queues looks at that one."""
+"""A dictionary keyed by (queue, task) that can also be searched by either part alone."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ T = TypeVar("T")
 
 
 class LaneTable(dict[LaneKey, T]):
-    """Nothing leaves it: whoever clears up makes another one."""
+    """Values by (queue, task). Deleting is not supported: build a new table instead."""
 
     def __init__(self, rows: Iterable[tuple[LaneKey, T]] = ()) -> None:
         super().__init__()
@@ -39,7 +38,7 @@ class LaneTable(dict[LaneKey, T]):
                     yield self[key]
 
     def of(self, control: Control) -> Iterator[T]:
-        """What is said of a queue or of a task name is said of these."""
+        """Yield the values for the queue or task that a control, such as a pause, applies to."""
         if control.kind == "queue":
             return self.of_queue(control.name)
         return map(self.__getitem__, self._tasks.get(control.name.rpartition(OF_TENANT)[2], ()))

@@ -1,7 +1,7 @@
-"""One lane of the ready queues: a FIFO for each priority, of rows and of spans of blocks.
+"""One lane of the ready queues, with a FIFO of rows and block spans for each priority.
 
-A row that is not READY any more is stale, and so is a span whose jobs are gone: it is dropped when
-it reaches the head.
+A row that is no longer READY, or a span whose jobs are gone, is stale. It is dropped when it
+reaches the head.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
 HeadKey = tuple[float, int, int]  # priority, when it was due, id
 MANY = EDGES_FACTOR * SLICE_JOBS_MIN
-AHEAD = 0.5  # of its priority: whoever has begun goes before those that have not
+AHEAD = 0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
 
 
 class Span:
-    """The jobs of a block, or of a part of it, that nobody took here, from the id `at` on. `left`
-    counts them, and those that are gone but were not passed yet."""
+    """The untaken jobs of a block with ids from `at` up to `end`. `left` counts them, and may
+    include jobs that are gone."""
 
     __slots__ = ("at", "block", "end", "left")
 
@@ -57,13 +57,14 @@ class Span:
         return taken_of(runs, is_of_many) if block.extra is None else [*Taken(runs)]
 
     def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
-        """Its neighbours for which `key` tells the same, with what it tells."""
-        for told, run in groupby([*self.block.ids_between(self.at, self.end)], key):
+        """Split the span into runs of jobs with the same `key`. Yield each value with its run."""
+        for value, run in groupby([*self.block.ids_between(self.at, self.end)], key):
             ids = [*run]
-            yield told, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
+            yield value, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
 
     def cut(self, job_id: int) -> Span | None:
-        """Ends before this id from now on. Returns the rest, if that has a job."""
+        """Shorten the span to end before `job_id`. Return the remainder, or None if it has no
+        job."""
         block, first, end = self.block, self.block.next_live(job_id), self.end
         self.end, self.left = job_id, block.count(self.at, job_id)
         return Span(block, range(first, end), block.count(first, end)) if 0 < first < end else None
@@ -73,7 +74,7 @@ Entry = Job | Span
 
 
 def moment_of(entry: Entry) -> tuple[int, int]:
-    """What a level is in the order of."""
+    """Return the entry's sort key within a level: (due time, job id)."""
     if isinstance(entry, Job):
         return entry.run_at_ms, entry.id
     return entry.block.run_at_ms, entry.at
@@ -89,10 +90,10 @@ class Lane:
         self.queue = queue
         self.name = name
         self.levels: list[tuple[float, deque[Entry]]] = []
-        self.stale = 0  # at most so many entries are stale
-        self._back: set[int] = set()  # ids of those at the heads that were taken and came back
+        self.stale = 0  # An upper bound of the stale entries.
+        self._back: set[int] = set()  # The ids of jobs that were taken and put back at the front.
         self._jobs = 0
-        self.news: list[Any] | None = None  # it joins these when it gets another first job
+        self.news: list[Any] | None = None  # The lane adds itself here when its first job changes.
 
     def level(self, priority: float) -> deque[Entry]:
         for known, entries in self.levels:
@@ -113,26 +114,27 @@ class Lane:
             self._jobs += span.left
 
     def enter(self, job: Job) -> bool:
-        """A function goes on that had left to wait. False: it stands in line like all others."""
+        """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
+        that."""
         self._ending(job.kind.spec.priority - AHEAD).append(job)
         self._jobs += 1
         return True
 
     @property
     def is_entered(self) -> bool:
-        """Whether the first job is one that had begun."""
+        """Whether the first job is a resuming durable function."""
         head = self.head()
         return head is not None and head[0] % 1 > 0
 
     def _ending(self, priority: float) -> deque[Entry]:
-        """A level that gets something behind all that it has."""
+        """Return a level to append to, and report the lane as changed if the level is empty."""
         entries = self.level(priority)
         if self.news is not None and not (entries and self._jobs):
             self.news.append(self)
         return entries
 
     def add_all(self, priority: int, entries: Sequence[Job | Block | Span]) -> None:
-        """Many of one level. Rows are taken at once: nobody looks at each."""
+        """Append many entries of one priority. Rows are added in bulk."""
         if set(map(type, entries)) == {Job}:
             self._ending(priority).extend(cast(Sequence[Job], entries))
             self._jobs += len(entries)
@@ -141,8 +143,8 @@ class Lane:
             self.add(entry)
 
     def insert(self, priority: int, returning: Sequence[Entry]) -> None:
-        """Jobs of one level that were cancelled stand where they stood. The level is turned round
-        once for all of them, as it may have a million entries."""
+        """Insert restored jobs of one priority at their old positions. The level is rotated only
+        once for all of them, because it may have a million entries."""
         entries, passed = self.level(priority), 0
         for entry in sorted(returning, key=moment_of):
             due_ms, job_id = moment = moment_of(entry)
@@ -159,7 +161,7 @@ class Lane:
             while (
                 passed < len(entries) and moment_of(entries[0]) < end and not _is_ready(entries[0])
             ):
-                self._drop_first(entries)  # what stood for the same jobs would be out of order
+                self._drop_first(entries)  # Stale entries for the same jobs would be out of order.
             entries.append(entry)
             passed += 1
             self._jobs += 1 if isinstance(entry, Job) else entry.left
@@ -168,7 +170,7 @@ class Lane:
             self.news.append(self)
 
     def has_later(self, priority: int, entry: Entry) -> bool:
-        """Whether a job of this level would come after that one."""
+        """Return whether this level has a job that sorts after `entry`."""
         if not (entries := self.level(priority)):
             return False
         last = entries[-1]
@@ -176,8 +178,8 @@ class Lane:
         return latest > moment_of(entry)
 
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
-        """Jobs of one level that were taken, in order, stand where they stood: at the front, but
-        behind those that were taken before them and are back already."""
+        """Put taken jobs of one priority, given in order, back at the front. They go behind earlier
+        jobs that were already put back."""
         entries, back = self.level(priority), self._back
         ahead: list[Entry] = []
         for job in jobs:
@@ -221,7 +223,7 @@ class Lane:
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs of one level, for as long as they come before `bound`."""
         taken: list[Sequence[Job]] = []
-        rows: list[Job] = []  # behind these
+        rows: list[Job] = []  # The rows that follow the jobs in `taken`.
         entries, left = self.level(priority), count
         while entries and left > 0:
             entry = entries[0]
@@ -244,12 +246,12 @@ class Lane:
         return joined(*taken, rows) if taken else rows
 
     def first_level(self, priority: float) -> deque[Entry]:
-        """Where the job stands that `head` just found, of this priority."""
+        """Return the level that holds the job that `head` just found."""
         return self.level(priority)
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
-        """The first job, which has this key, and those that `take` would take with it at most: all
-        of one block."""
+        """Return the ids of the first job, `head`, and of the jobs in its block that `take` would
+        take with it."""
         entry = self.first_level(head[0])[0]
         if isinstance(entry, Job):
             return (entry.id,)
@@ -257,16 +259,15 @@ class Lane:
         return range(head[2], entry.block.next_gone(head[2], end))
 
     def move_first(self, priority: float, end: int) -> Entry:
-        """Remove the first entry of a level without looking at its jobs; of a span only what is
-        before the id `end`."""
+        """Remove and return a level's first entry. From a span, remove only the ids below `end`."""
         entries = self.first_level(priority)
         first = entries[0]
         if isinstance(first, Job) or end >= first.end:
             self._drop_first(entries)
             return first
         part = Span(first.block, range(first.at, end), min(end - first.at, first.left))
-        # Nobody knows which of them are gone, so both parts may count those: a lane that counts too
-        # few would pass for empty.
+        # It is unknown which jobs are gone, so both parts may overcount. An undercount would make
+        # the lane look empty.
         rest = min(first.end - end, first.left)
         self._jobs -= first.left - rest
         first.at, first.left = end, rest
@@ -282,8 +283,9 @@ class Lane:
         return joined(*taken)
 
     def trim(self, priority: int, gone: int) -> None:
-        """`gone` jobs of one level are not ready any more: drop those at the head, and all others
-        when they are the greater part, so that a head which nobody serves pins no memory."""
+        """Record that `gone` jobs of one priority are no longer ready, and drop stale entries at
+        the head. Compact the lane when most of it is stale, so that an unserved lane pins no
+        memory."""
         for known, entries in self.levels:
             if known in (priority, priority - AHEAD):
                 while entries and not _is_ready(entries[0]):
@@ -297,7 +299,7 @@ class Lane:
         back, self._back = self._back, set()
         for _, entries in self.levels:
             ready: list[Entry]
-            if is_plain := set(map(type, entries)) <= {Job}:  # a million perhaps, without a call
+            if is_plain := set(map(type, entries)) <= {Job}:  # Avoid a function call per row.
                 rows = cast(deque[Job], entries)
                 ready = [row for row in rows if row.state == READY]
             else:
@@ -317,10 +319,10 @@ class Lane:
 
 
 def due_ms(lane: Lane) -> int | None:
-    """When the first of these jobs was due, about. May be asked in any thread."""
+    """Return the approximate due time of the lane's oldest job. Safe to call from any thread."""
     found: int | None = None
     for _, entries in list(lane.levels):
-        with suppress(IndexError):  # none, or the last one was taken just now
+        with suppress(IndexError):  # The level is empty, or has just become empty.
             entry = entries[0]
             job = entry if isinstance(entry, Job) else entry.block
             if job.state == READY and (found is None or job.run_at_ms < found):
@@ -329,7 +331,8 @@ def due_ms(lane: Lane) -> int | None:
 
 
 def _count_before(entries: deque[Entry], most: int, moment: tuple[int, int]) -> int:
-    """Of the first so many. It looks near the front first, where a deque is quick."""
+    """Count those of the first `most` entries that sort before `moment`. The search starts at the
+    front, where indexing a deque is fast."""
     end = 1
     while end < most and moment_of(entries[end - 1]) < moment:
         end *= 2
@@ -341,7 +344,7 @@ def _is_ready(entry: Entry) -> bool:
 
 
 def _below(priority: float, block: Block, bound: HeadKey | None) -> int:
-    """The id behind the last job of the block that comes before `bound`."""
+    """Return the exclusive upper bound of the block's job ids that sort before `bound`."""
     if bound is None or (priority, block.run_at_ms) < bound[:2]:
         return block.end
     return bound[2] if (priority, block.run_at_ms) == bound[:2] else 0

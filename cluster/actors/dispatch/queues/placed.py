@@ -1,5 +1,4 @@
-"""Lanes of jobs that want something of their worker: one for each set of wishes, so there may be
-very many."""
+"""Holds the lanes of jobs with worker requirements: one lane per distinct set of requirements."""
 
 from __future__ import annotations
 
@@ -8,17 +7,17 @@ from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
 from cluster.machine.workers.placement import Wants
 
 KEPT_MIN = 100
-LOOKS_AT_ONCE = 3_000  # for jobs that are gone
+LOOKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 
 
 class Placed(dict[Wants, KeyedLane]):
-    """Those of one queue and name."""
+    """The lanes of one queue and task, by their worker requirements."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._gone, self._gone_max = 0, STALE_ROWS_MIN  # jobs that may still stand here
+        self._gone, self._gone_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
         self._left = 0
-        self._kept_max = KEPT_MIN  # lanes, until those without a job are forgotten
+        self._kept_max = KEPT_MIN  # At this many lanes, the empty ones are dropped.
         self._unseen: list[KeyedLane] = []
 
     def __setitem__(self, wants: Wants, lane: KeyedLane) -> None:
@@ -32,8 +31,8 @@ class Placed(dict[Wants, KeyedLane]):
             del self[wants]
 
     def trim(self, gone: int) -> None:
-        """So many left one of these lanes, and nobody knows which. When half of their jobs may be
-        gone all are looked at, some each time, as there may be very many."""
+        """Record that `gone` jobs have left unknown lanes. When half of the jobs may be stale,
+        compact all lanes, a few per call."""
         self._gone += gone
         if self._gone > self._gone_max and not self._unseen:
             self._gone = self._left = 0

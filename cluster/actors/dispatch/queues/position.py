@@ -1,4 +1,4 @@
-"""How many jobs come before one, and when its turn may come. Looks at a bounded part of a lane."""
+"""Estimates a job's position in its lane and its waiting time, with bounded effort."""
 
 from __future__ import annotations
 
@@ -11,40 +11,39 @@ from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, Span, momen
 from cluster.actors.dispatch.queues.ranked import RankedLane
 from cluster.machine.tables import Job
 
-LOOKED_AT_MAX = 2_000  # entries of a level; beyond, what was seen is taken for the rest
-LOOKED_AT_ALL_MAX = 6_000  # of all levels
+LOOKED_AT_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
+LOOKED_AT_ALL_MAX = 6_000  # Entries examined in all levels together.
 HALF_LIFE_MS = 60_000
-WHOLE_MS = HALF_LIFE_MS / 0.693  # all time there was, if what is older counts for less
-PACES_MAX = 10_000  # names of queues and tasks are the users'
-WAITS_MS = 100  # who starts sooner found a free slot
-KNOWN_MIN = 3  # starts
-MEDIAN, LATE = 0.0, 1.2816  # standard deviations: half of all, and nine of ten
+WHOLE_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
+PACES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
+WAITS_MS = 100  # A job that starts sooner than this did not have to wait.
+KNOWN_MIN = 3  # The fewest starts that allow an estimate.
+MEDIAN, LATE = 0.0, 1.2816  # The z-scores of the 50th and 90th percentiles.
 
 
 def jobs_before(lane: Lane, job: Job) -> int:
-    """How many jobs of the lane are more urgent than this one, or have been due for longer. Exact
-    where the lane is short."""
+    """Count the lane's jobs that start before this one. The count is exact for a short lane."""
     count = 0
     most = min(LOOKED_AT_MAX, LOOKED_AT_ALL_MAX // max(len(lane.levels), 1))
     for priority, entries in lane.levels:
         at = _index(lane, priority, entries, job)
         last = entries[at - 1] if at else None
         if isinstance(last, Span) and last.at <= job.id < last.end:
-            count += last.block.count(last.at, job.id)  # it is one of these
+            count += last.block.count(last.at, job.id)  # The job is inside this span.
             at -= 1
         count += _jobs(entries, at, most)
     return count
 
 
 def stands_in(lane: Lane, job: Job) -> bool:
-    """Whether the job is in the lane, if it was there and others were taken from the front only."""
+    """Return whether a job that was in the lane still is, given that jobs leave only at the
+    front."""
     entries = lane.level(job.kind.spec.priority)
     return bool(entries) and moment_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
 def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
-    """How many entries of a level stand before the job: they came in the order in which they were
-    due, unless the lane has another one."""
+    """Count the entries of a level that sort before the job."""
     if isinstance(lane, RankedLane):
         return lane.at_of(priority, entries, job)
     if priority != job.kind.spec.priority:
@@ -66,19 +65,22 @@ def _jobs(entries: deque[Entry], before: int, most: int) -> int:
 
 
 class Pace:
-    """How many jobs of a lane start in a time: the last minutes count, the newest most. Where jobs
-    had to wait, only that time counts, and who started in it: idle hours say nothing of a burst."""
+    """The exponentially decaying rate at which a lane's jobs start.
+
+    If jobs had to wait, only those jobs and their waiting time count, because idle hours say
+    nothing about the throughput in a burst.
+    """
 
     __slots__ = ("_at_ms", "_started", "_waited_ms", "_waiting")
 
     def __init__(self) -> None:
         self._started = 0.0
-        self._waiting = 0.0  # of these, those that had to wait
-        self._waited_ms = 0.0  # how long somebody did
+        self._waiting = 0.0  # The started jobs that had to wait.
+        self._waited_ms = 0.0  # The time during which any job was waiting.
         self._at_ms = 0
 
     def add(self, started: int, at_ms: int, due_ms: int) -> None:
-        """So many do at this moment; the first of them was due then."""
+        """Record that `started` jobs started at `at_ms`. The first of them was due at `due_ms`."""
         waits = at_ms - due_ms >= WAITS_MS
         if at_ms > self._at_ms:
             if waits or self._waited_ms:
@@ -90,11 +92,12 @@ class Pace:
         self._waiting += started if waits else 0
 
     def _left(self, at_ms: int) -> float:
-        """What is left by then of what was counted."""
+        """Return the decay factor from the last update until `at_ms`."""
         return float(0.5 ** (max(at_ms - self._at_ms, 0) / HALF_LIFE_MS))
 
     def _waited(self, now_ms: int, due_ms: int) -> float:
-        """The same of the time in which jobs waited, with that of who is due since then."""
+        """Return the decayed waiting time, including that of a job that has been due since
+        `due_ms`."""
         newest_ms = max(now_ms - max(self._at_ms, due_ms), 0)
         newest = WHOLE_MS * (1 - 0.5 ** (newest_ms / HALF_LIFE_MS))
         return float(self._waited_ms * self._left(now_ms) + newest)
@@ -102,8 +105,8 @@ class Pace:
     def turn_ms(
         self, before: int, now_ms: int, due_ms: int, share: float = 1.0
     ) -> tuple[int, int] | None:
-        """After how long it is the turn of a job behind so many: in half of all cases, and in nine
-        of ten, if it goes on like this and they get such a share. None: too little is known."""
+        """Estimate the median and the 90th percentile of the wait behind `before` jobs, which get
+        the fraction `share` of all starts. Return None if there is too little data."""
         left = self._left(now_ms)
         started, time_ms = self._waiting * left, self._waited(now_ms, due_ms)
         if started < KNOWN_MIN:
@@ -112,7 +115,7 @@ class Pace:
             return None
         mean_ms = time_ms / started / share
         turns = before + 1
-        # The sum of so many independent pauses (Wilson and Hilferty's approximation).
+        # Quantiles of a sum of independent exponential intervals (Wilson-Hilferty approximation).
         times = [
             turns * max(1 - 1 / (9 * turns) + z / (3 * sqrt(turns)), 0) ** 3 for z in (MEDIAN, LATE)
         ]
@@ -120,7 +123,7 @@ class Pace:
 
 
 class Paces(dict[tuple[str, str], Pace]):
-    """By lane."""
+    """The start rate of each lane."""
 
     def of(self, lane: tuple[str, str]) -> Pace:
         pace = self.get(lane)

@@ -1,7 +1,5 @@
-"""Lanes of queues in which waiting makes jobs more urgent, or the earliest deadline comes first.
-
-Only queues for which somebody asked for it have such lanes; all others know nothing of this.
-"""
+"""Lanes for queues with priority aging or earliest-deadline-first order. Other queues use
+`Lane`."""
 
 from __future__ import annotations
 
@@ -19,19 +17,19 @@ from cluster.machine.tables import Block, Job
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
 
-DATED_FIRST_MS = 1 << 50  # a deadline less this comes before every moment at which a job was due
+DATED_FIRST_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
 
 
 class Order(NamedTuple):
-    """A waiting job is one priority more urgent for each `aging_ms`, 0: it stays as it is. Within
-    a priority those with a deadline come first if `by_deadline`."""
+    """A queue's ordering options. A waiting job gains one priority level every `aging_ms` (0:
+    never). With `by_deadline`, jobs with a deadline come first within a priority."""
 
     aging_ms: int = 0
     by_deadline: bool = False
 
 
 def deadline_ms(entry: Entry) -> int:
-    """When the job has to have begun, or to be over; 0: no matter when."""
+    """Return the earlier of the job's expiry time and its deadline, or 0 if it has neither."""
     extra = entry.extra if isinstance(entry, Job) else entry.block.extra
     if extra is None:
         return 0
@@ -39,7 +37,7 @@ def deadline_ms(entry: Entry) -> int:
 
 
 class Dated:
-    """Entries by their deadlines, with the methods of a deque that a lane uses."""
+    """Entries sorted by deadline, with those methods of a deque that a lane uses."""
 
     def __init__(self) -> None:
         self._sorted: Any = SortedKeyList(key=_by_deadline)
@@ -70,14 +68,15 @@ class Dated:
 
 
 def _by_deadline(entry: Entry) -> tuple[int, bool, int]:
-    """What is left of a block stands where the block stood, and behind what came back of it."""
+    """Return the sort key. A block's remainder keeps its position, behind its jobs that were put
+    back."""
     if isinstance(entry, Job):
         return deadline_ms(entry), False, entry.id
     return deadline_ms(entry), True, entry.block.id
 
 
 class RankedLane(Lane):
-    """A lane, like `Lane`, whose keys tell the priority that a job has by now."""
+    """A `Lane` whose sort keys reflect aging and deadlines."""
 
     __slots__ = ("_best", "_held", "order")
 
@@ -85,7 +84,7 @@ class RankedLane(Lane):
         super().__init__(queue, name)
         self.order = order
         self._held = held
-        self._best: deque[Entry] = deque()  # where the job stands that `head` found
+        self._best: deque[Entry] = deque()  # The level of the job that `head` found.
 
     def level(self, priority: float) -> deque[Entry]:
         for known, entries in self.levels:
@@ -94,7 +93,7 @@ class RankedLane(Lane):
         return self._new_level(priority, deque())
 
     def enter(self, job: Job) -> bool:
-        return False  # the order is one for all
+        return False  # Resuming functions follow the same order as other jobs.
 
     def _new_level(self, priority: float, entries: deque[Entry]) -> deque[Entry]:
         self.levels.append((priority, entries))
@@ -187,7 +186,7 @@ class RankedLane(Lane):
                 taken.append(entry)
                 self._drop_first(entries)
                 continue
-            # All of a block rank alike but for their ids.
+            # The jobs of a block differ in rank only by id.
             below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
             run = entry.take(count - len(taken), max(below, head[2] + 1))
             taken += run
@@ -203,7 +202,7 @@ class RankedLane(Lane):
         return taken
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
-        return (head[2],)  # the next one may be elsewhere
+        return (head[2],)  # The next job may be in another level.
 
     def first_level(self, priority: float) -> deque[Entry]:
         return self._best
@@ -219,7 +218,7 @@ class RankedLane(Lane):
 
 
 def ordered_anew(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
-    """The same jobs in another order."""
+    """Return a new lane with the same jobs in the given order."""
     new = new_lane(lane.queue, lane.name, order, held)
     for _, entries in lane.levels:
         for entry in entries:

@@ -1,9 +1,9 @@
-"""Ready queues: which jobs may be assigned next, in order.
+"""The ready queues, which order the jobs that can be assigned next.
 
-A projection of the state, fed by effects on every node so that a new leader dispatches at once. A
-lane is one (queue, task name), because a job goes only to a worker that offers both; jobs with keys
-have a lane beside it. Assignment and cancellation cost nothing here, as what is stale drops out at
-the head of a lane; only what the leader took but could not assign has to be given back.
+Every node maintains this projection from effects, so that a new leader can dispatch at once. There
+is one lane per (queue, task), because a job goes only to a worker that offers both. Jobs with keys
+have separate lanes. Assigned and cancelled jobs are dropped lazily. Jobs that the leader took but
+could not assign must be given back.
 """
 
 from __future__ import annotations
@@ -47,14 +47,13 @@ __all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues", "Span"]
 READY = lifecycle.READY
 Names = Sequence[str]
 NO_ORDER = Order()
-MANY = 100  # entries that are looked at by their kinds and not one by one
+MANY = 100  # Larger batches are added by spec instead of one by one.
 NEWS_MAX = 1_000
-LANES_KEPT_MIN = 1_000  # names of queues and tasks are the users', so empty lanes go again
+LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
 
 class ReadyQueues:
-    """All lanes. What is served can be kept until `version` grows: then others stand in their
-    places, or are shared otherwise."""
+    """All lanes. A result of `serve` stays valid until `version` increases."""
 
     feeds_on = (
         "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
@@ -63,31 +62,32 @@ class ReadyQueues:
 
     def __init__(self) -> None:
         self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()
-        self._placed = LaneTable[Placed]()  # apart, as not everybody can take these
+        self._placed = LaneTable[Placed]()  # Lanes of jobs with worker requirements.
         self._lanes_max = LANES_KEPT_MIN
         self._arrivals = Arrivals()
         self._controls = Controls()
-        self._keys = JobKeys()  # of the state that effects come from
-        self._functions = Functions()  # the same
+        self._keys = JobKeys()  # The state's own table.
+        self._functions = Functions()  # The state's own table.
         self._held = BlockedLanes()
         self._paces = Paces()
-        self.room: Room | None = None  # what limits leave; None: nothing is limited, or none asks
-        self._groups: tuple[bool, frozenset[str]] | None = None  # what these follow from
-        self.turns: Turns | None = None  # of queues and tenants, while they share
-        self.sticky: dict[str, str] = {}  # see `Room`
-        self.held_from: int | None = None  # a priority: who has it or a lower one waits
+        self.room: Room | None = None  # The free capacity under limits, or None if none apply.
+        self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `turns`.
+        self.turns: Turns | None = None  # Set while there are tenants or queue weights.
+        self.sticky: dict[str, str] = {}  # See `Room.sticky`.
+        # In an overload, jobs with this priority number or a higher one wait.
+        self.held_from: int | None = None
         self.version = 0
-        self._news: list[AnyLane] = []  # lanes whose first job may be another one
+        self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
         self._served = Served()
 
     def watch(self, state: State, room: Room) -> None:
-        """From now on limits are kept. `state` is the one whose effects will come."""
+        """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._held.room = state.tables.job_keys, room
         self._functions = state.tables.functions
         self._held.keyed = self._keys.jobs
-        self._see_limits()
+        self._refresh_limits()
 
-    def _see_limits(self) -> None:
+    def _refresh_limits(self) -> None:
         room = self._held.room
         self.room = self._held.limits = room if room is not None and room.is_limited else None
         self.sticky = self.room.sticky if self.room is not None else {}
@@ -101,24 +101,25 @@ class ReadyQueues:
             self.turns = Turns(room)
 
     def look(self, now_ms: int) -> None:
-        """A round begins: who waited for this moment goes on."""
+        """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
+        reopened."""
         self._add_arrivals()
         if self._held.room is not None and self._held.room.has_new_tenants():
-            self._see_limits()
+            self._refresh_limits()
         self._held.look(now_ms)
 
     @property
     def opens_ms(self) -> int:
-        """When the next of them does, 0: nobody waits for a moment, 1: there is more to do."""
+        """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
         return 1 if self._arrivals else self._held.opens_ms
 
     def settle(self, job_ids: Sequence[int]) -> None:
-        """The state tells what became of jobs that were taken."""
+        """Release the capacity reserved for these jobs, whose outcome the state now shows."""
         self._held.settle(job_ids)
 
     def prepare(self, state: State) -> Callable[[], None]:
-        """Start over from a state that is not in use yet: after a restart or an installed
-        snapshot. In any thread; what it returns makes it so, on the loop."""
+        """Build new queues from a state that is not in use yet, such as a loaded snapshot. This may
+        run in any thread. Call the returned function on the event loop to switch to them."""
         new = ReadyQueues()
         new._fill(state)
 
@@ -128,7 +129,7 @@ class ReadyQueues:
             self._placed, self._news, self._functions = new._placed, new._news, new._functions
             self._arrivals.clear()
             new._held.room, self._held = self._held.room, new._held
-            self._see_limits()
+            self._refresh_limits()
             for lane in self._all_keyed():
                 lane.share_anew()
             self._order_anew()
@@ -152,7 +153,7 @@ class ReadyQueues:
                 ready = self._return(ready, effects.jobs_returning)
             self._add(self._arrivals.pass_on(ready, self._keys))
         else:
-            self._add_arrivals()  # followers have no rounds
+            self._add_arrivals()  # Followers run no rounds, so continue here.
         if effects.jobs_assigned:
             for jobs, times in effects.jobs_assigned.parts():
                 self._trim(jobs, times, jobs[0].started_ms)
@@ -165,16 +166,16 @@ class ReadyQueues:
                     self._news += table.values() if control.name == EVERY else table.of(control)
         self._held.free(effects.places_freed)
         if effects.limits_changed:
-            self._see_limits()
-            self._heed(effects.limits_changed)
+            self._refresh_limits()
+            self._apply_limits(effects.limits_changed)
         if effects.jobs_finished:
             between = self.turns.shares() if self.turns is not None else ()
             correct((*self._held.shares.values(), *between), effects.jobs_finished)
         if len(self._news) > NEWS_MAX:
-            self.tell_news()  # who does not lead is never asked
+            self.tell_news()  # On a follower, nothing else would empty this list.
 
-    def _heed(self, limits: Iterable[Limit]) -> None:
-        """These hold from now on."""
+    def _apply_limits(self, limits: Iterable[Limit]) -> None:
+        """Apply changed limits to the lanes."""
         for limit in limits:
             if limit.kind == "key":
                 self._held.open_all(limit.name)
@@ -182,11 +183,11 @@ class ReadyQueues:
                 for lane in self._all_keyed(limit.name):
                     lane.share_anew()
                 self._order_anew(limit.name)
-            elif limit.kind == "tenant":  # perhaps it is deleted, with what was said of its queues
+            elif limit.kind == "tenant":  # Deleting a tenant also deletes its queues' limits.
                 self._order_anew()
 
     def _order_anew(self, queue: str = "") -> None:
-        """Somebody may have said in which order the jobs of a queue start, or of any."""
+        """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
         for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
             order, old = self._held.order(lane.queue), getattr(lane, "order", NO_ORDER)
             if order != old:
@@ -221,13 +222,15 @@ class ReadyQueues:
             lane.add(entry)
 
     def _enter(self, entry: Arrival) -> bool:
-        """Whether it goes before those that begin; with keys or an order it is one of many."""
+        """Add a resuming durable function ahead of new jobs, and return whether that was done.
+        Functions with keys, or in a queue with its own order, get no such preference."""
         if has_left(entry, self._functions) and entry.id not in self._keys.jobs:
             return self._lane(entry.kind.lane).enter(entry)
         return False
 
     def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
-        """False: it has no keys, nor has any job of the block."""
+        """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
+        keys."""
         lane = entry.kind.lane
         if isinstance(entry, Job):
             row = keyed.get(entry.id)
@@ -250,7 +253,8 @@ class ReadyQueues:
         return self._keyed_lane(key, wants) if has_keys else self._lane(key)
 
     def _return(self, entries: Sequence[Job | Block], ids: frozenset[int]) -> list[Job | Block]:
-        """Those that an undo brings back stand where they stood. Returns the others."""
+        """Insert the jobs that an undo has restored at their old positions. Return the other
+        entries."""
         returning = [each for each in entries if each.id in ids and not self._enter(each)]
         for (key, needs, priority), some in by_level(returning, self._keys.jobs).items():
             self._lane_for(key, needs).insert(priority, some)
@@ -263,12 +267,13 @@ class ReadyQueues:
 
     @property
     def has_placed(self) -> bool:
-        """Whether any job wants something of its worker, or did not long ago."""
+        """Whether any job has worker requirements, or recently had."""
         return bool(self._placed)
 
     @property
     def placed_news(self) -> dict[KeyedLane, None] | None:
-        """Lanes that have got such a job since this was set to {}; None: nobody has done so."""
+        """The lanes with requirements that got a job since this was set to {}. None disables
+        tracking."""
         return self._held.placed_news
 
     @placed_news.setter
@@ -276,12 +281,13 @@ class ReadyQueues:
         self._held.placed_news = lanes
 
     def all_placed(self) -> Iterator[KeyedLane]:
-        """Lanes whose jobs want something of their worker, also those without a job."""
+        """Yield all lanes with worker requirements, including empty ones."""
         return chain.from_iterable(lanes.values() for lanes in self._placed.values())
 
     @property
     def is_behind(self) -> bool:
-        """Whether this round has put as many jobs in line as it may: lanes do not tell all."""
+        """Whether this round's sorting budget is used up, so that lanes may be hiding startable
+        jobs."""
         return self._held.looks_left <= 0
 
     def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
@@ -319,8 +325,8 @@ class ReadyQueues:
         self._lanes_max = max(2 * len(self._lanes), 2 * len(self._keyed), LANES_KEPT_MIN)
 
     def _trim(self, jobs: Iterable[Job], times: int = 1, started_ms: int = 0) -> None:
-        """Followers take nothing, so what the leader assigned is dropped here, `times` jobs like
-        each of these. Those that start are counted for estimates."""
+        """Account for jobs that are no longer ready. Each row stands for `times` similar jobs. If
+        `started_ms` is set, also record them in the lane's start rate."""
         for kind, run in groupby(jobs, key=kind_of):
             some = list(run)
             lane, gone = self._lanes.get(kind.lane), len(some) * times
@@ -334,14 +340,15 @@ class ReadyQueues:
                 self._paces.of(kind.lane).add(gone, started_ms, some[0].run_at_ms)
 
     def before(self, job: Job) -> int:
-        """How many jobs of the same queue, name and keys come before this one, which is ready."""
+        """Count the jobs with the same queue, task and keys that are ahead of this ready job."""
         row = self._keys.jobs.get(job.id)
         if row is not None:
             return self._keyed_lane(job.kind.lane, row.wants).before(row, job)
         return jobs_before(lane, job) if (lane := self._lanes.get(job.kind.lane)) is not None else 0
 
     def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
-        """As `Pace.turn_ms`. Who stands in line with its like gets their share of what runs."""
+        """Estimate the job's wait with `Pace.turn_ms`. A job in a line gets its keys' share of
+        starts."""
         pace = self._paces.get(job.kind.lane)
         if pace is None:
             return None
@@ -351,16 +358,17 @@ class ReadyQueues:
         return pace.turn_ms(before, now_ms, job.run_at_ms, share)
 
     def lanes(self) -> Iterable[Lane]:
-        """All of them, with a lane for each set of keys that was held up."""
+        """Return all lanes, including the line for each set of blocked keys."""
         return chain(self._lanes.values(), *(lane.lines() for lane in self._all_keyed()))
 
     def oldest(self) -> Callable[[], dict[str, int]]:
-        """When the oldest ready job of each queue was due. What this returns may be called in a
-        thread: with ten thousand queues it takes its time."""
+        """Return a function that finds the due time of each queue's oldest ready job. It is slow
+        with many queues, and may be called in a thread."""
         return partial(oldest_by_queue, [*self._lanes.values()], [*self._all_keyed()])
 
     def oldest_of(self, queues: Iterable[str]) -> tuple[int, Callable[[], dict[str, int]]]:
-        """The same of these alone, and at how many lines of jobs it looks."""
+        """Like `oldest`, for these queues only. Also return how many lanes and lines it will
+        examine."""
         lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
         keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
@@ -372,21 +380,24 @@ class ReadyQueues:
         return [*filter(self._offers(queues, tasks), every)]
 
     def serve(self, queues: Names, tasks: Names, patience_ms: Patience | None = None) -> LaneHeaps:
-        """The same, kept in order for as long as `version` stays as it is."""
+        """Return the lanes of `lanes_of` as heaps, which stay up to date until `version`
+        changes."""
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())
-        names, is_any = set(tasks), "*" in queues  # of 10,000 lanes it may serve one
+        names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
         some = [e for e in every if e.name in names and (is_any or e.queue in queues)]
         served = LaneHeaps(self, some, self._offers(queues, tasks), patience_ms)
         self._served.keep(served)
         return served
 
     def follow(self, listener: Listener) -> None:
-        """It is told of all lanes, and from now on of those with another first job."""
+        """Subscribe `listener` to lanes whose first job changes. At first, all lanes count as
+        changed."""
         listener.news = dict.fromkeys([*self._lanes.values(), *self._keyed.values()])
         self._served.keep(listener)
 
     def with_jobs(self, queues: Names, names: Container[str]) -> list[AnyLane]:
-        """Lanes of these queues that are not paused, at no cost for others."""
+        """Return the non-empty, unpaused lanes of these queues and tasks, without scanning other
+        queues."""
         every = chain[AnyLane](*(t.offered(queues, names) for t in (self._lanes, self._keyed)))
         return [e for e in every if not is_empty(e) and self.may_start(*e.key)]
 
@@ -400,7 +411,7 @@ class ReadyQueues:
         return offers
 
     def tell_news(self) -> None:
-        """All that is served learns which lanes have another first job."""
+        """Pass the changed lanes to all listeners."""
         if self._news:
             self._served.tell(self._news)
             self._news.clear()
@@ -415,7 +426,7 @@ class ReadyQueues:
         return served.take(count) if served.look() else ()
 
     def take_keyed(self, key: tuple[str, str], count: int) -> Sequence[Job]:
-        """As `take`, of jobs with keys."""
+        """Remove up to `count` jobs from the keyed lane of this queue and task."""
         return self.take([lane], count) if (lane := self._keyed.get(key)) is not None else ()
 
     def waits(self, lane: AnyLane) -> int:
@@ -425,7 +436,8 @@ class ReadyQueues:
         return min(len(lane), room_of(self.room, lane))
 
     def starts_at_once(self, queue: str, name: str, count: int) -> bool:
-        """Whether so many new jobs of this lane come before all others and nothing holds them."""
+        """Return whether `count` new jobs would be first in their lane, with nothing blocking
+        them."""
         key = queue, name
         lane = self._lanes.get(key)
         keyed = self._keyed.get(key) if self._keyed else None
@@ -434,11 +446,12 @@ class ReadyQueues:
         if self._arrivals:
             return False
         if self.room is not None and not self.room.has_for_new(key, count):
-            return False  # who takes them counts how many may start
+            return False  # The dispatcher works out how many can start.
         return not self.held_from and self.may_start(queue, name)
 
     def give_back(self, jobs: Sequence[Job]) -> None:
-        """What was taken but not assigned stands where it stood, whoever gives back first."""
+        """Return taken but unassigned jobs to their old positions. The order of calls does not
+        matter."""
         for shares in self.turns.shares() if self.turns is not None else ():
             shares.ended([job.id for job in jobs], 0)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}

@@ -1,4 +1,4 @@
-"""Who is served from the ready queues, and told which lanes have another first job."""
+"""Notifies listeners of the lanes whose first job has changed."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ if TYPE_CHECKING:
 
 
 class Listener(Protocol):
-    """`news` are lanes to look at."""
+    """A subscriber, which finds changed lanes in `news`."""
 
     news: dict[AnyLane, None]
 
 
 class Served:
-    """Forgets those whom nobody uses any more."""
+    """The subscribed listeners. They are held weakly, so unused listeners disappear."""
 
     def __init__(self) -> None:
         self._listeners: list[ref[Listener]] = []

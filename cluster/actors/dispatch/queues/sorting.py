@@ -1,4 +1,4 @@
-"""Where ready jobs belong that do not simply join the end of a lane, and in what order."""
+"""Groups and sorts ready jobs that are not simply appended, after an undo or for a rebuild."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from cluster.machine.state import State
 from cluster.machine.tables import Block, Job
 from cluster.machine.workers.placement import Wants
 
-Needs = tuple[bool, Wants | None]  # whether a job has keys, and what it wants of its worker
-Level = tuple[tuple[str, str], Needs, int]  # queue and task, which of their lanes, priority
+Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
+Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
 
 
 def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
@@ -27,20 +27,21 @@ def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
 def by_level(
     entries: Sequence[Job | Block], keyed: Mapping[int, KeyRow]
 ) -> dict[Level, list[Entry]]:
-    """Those that are still ready, by where they belong."""
+    """Group the entries that are still ready by lane and priority."""
     found, needs = defaultdict[Level, list[Entry]](list), partial(needs_of, keyed)
     for entry in entries:
         lane, priority = entry.kind.lane, entry.kind.spec.priority
         if isinstance(entry, Block):
-            for told, part in Span(entry).parts(needs):
-                found[lane, told, priority].append(part)
+            for job_needs, part in Span(entry).parts(needs):
+                found[lane, job_needs, priority].append(part)
         elif entry.state == lifecycle.READY:
             found[lane, needs(entry.id), priority].append(entry)
     return found
 
 
 def all_by_moment(state: State) -> Iterator[list[Job | Block]]:
-    """All that are ready, in order. One sort of a million jobs would hold up the other threads."""
+    """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
+    would hold the GIL for too long."""
     by_moment, jobs = defaultdict[int, list[Job | Block]](list), state.tables.jobs
     for entry in chain(jobs.all_rows(), jobs.blocks.values()):
         if entry.state == lifecycle.READY:

@@ -1,5 +1,5 @@
-"""Jobs that were taken out of the ready queues as they stand in their blocks: a row for each costs
-more than the assignment, and mostly nobody ever looks at one."""
+"""Represents taken jobs as id ranges in their blocks. A row per job would cost more than the
+assignment itself, and is rarely needed."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from cluster.machine.tables import Block, Job
 
 
 class Run(NamedTuple):
-    """Neighbours in a block that has no `extra`."""
+    """Consecutive jobs of a block that has no `extra`."""
 
     block: Block
     ids: range
 
 
 class Taken(Sequence[Job]):
-    """In order. Whoever looks at them before they are assigned gives them the rows that they leave
-    in; later `rows` finds these."""
+    """A lazy sequence of taken jobs. Iterating before the assignment materialises their rows, which
+    the jobs then keep. After the assignment, use `rows`."""
 
     __slots__ = ("_ends", "parts")
 
@@ -33,7 +33,7 @@ class Taken(Sequence[Job]):
 
     @property
     def runs(self) -> list[range]:
-        """Their ids."""
+        """The id ranges of the jobs."""
         return [part.ids for part in self.parts]
 
     def __len__(self) -> int:
@@ -66,8 +66,8 @@ class Taken(Sequence[Job]):
         return [*chain.from_iterable(self.runs)]
 
     def rows(self, state: State) -> list[Job]:
-        """The rows in which they left their blocks or still would. Those whose first attempts are
-        over may be missing."""
+        """Return the jobs' rows, whether or not they have left their blocks. Jobs whose first
+        attempt has ended may be missing."""
         found: list[Job] = []
         for block, ids in self.parts:
             if block.next_gone(ids.start, ids.stop) == ids.stop:
@@ -85,7 +85,8 @@ class Taken(Sequence[Job]):
 
 
 def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
-    """Rows, where that is less work: not for a few at the edge of many, who would all get one."""
+    """Return the runs as a lazy `Taken`, or as rows if they are short. A single short run at the
+    edge of a large batch stays lazy, because rows would force the whole batch into rows."""
     is_edge = is_of_many and len(runs) == 1
     if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
         return [job for run in runs for job in run.block.show(run.ids)]
@@ -99,12 +100,12 @@ def ids_of(jobs: Sequence[Job]) -> list[int]:
 
 
 def rows_of(jobs: Sequence[Job], state: State) -> Sequence[Job]:
-    """As `Taken.rows`."""
+    """Return the rows of any sequence of taken jobs. See `Taken.rows`."""
     return jobs.rows(state) if isinstance(jobs, Taken) else jobs
 
 
 def joined(*parts: Sequence[Job]) -> Sequence[Job]:
-    """All of them, in order; as rows if any part has these."""
+    """Concatenate job sequences. The result is lazy only if all parts are."""
     if len(parts) == 1:
         return parts[0]
     some = [part for part in parts if part]

@@ -1,7 +1,7 @@
-"""Whose turn it is among the queues that a worker serves.
+"""Weighted fair sharing of workers between tenants and queues.
 
-Tenants get as much as they weigh, whatever priorities and however many queues they have. What one
-gets is shared by its queues: by their weights if any has one, else whoever is due first is next.
+Tenants get shares by weight, regardless of their priorities or their number of queues. A tenant's
+queues divide its share by weight if any queue has one, and otherwise by due time.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Group = tuple[str, str]  # tenant, and queue if queues have weights
 
 
 def correct(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
-    """Whoever was charged for these jobs has used as much as they ran."""
+    """Replace the estimated charges for these finished jobs with their actual run times."""
     charged = [each for each in shares if each.awaits_ends]
     for ran_ms, some in groupby(finished, key=_ran_ms) if charged else ():
         job_ids = [each.job.id for each in some]
@@ -34,29 +34,29 @@ def correct(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
 
 
 def _ran_ms(ended: Finished) -> int:
-    """Who waited for another try when it ended has run for long; its timeout bounds that."""
+    """Return the job's run time. The timeout caps it, because it may include a wait for a retry."""
     job = ended.job
     return min(ended.finished_ms - job.started_ms, job.kind.spec.timeout_ms)
 
 
 class Turns:
-    """While queues have weights, or there are tenants."""
+    """Decides which tenant and queue is served next. Exists only with tenants or queue weights."""
 
     def __init__(self, room: Room) -> None:
         self._room = room
         self._tenants, self._queues = Shares(), Shares()
 
     def group_of(self, queue: str) -> Group:
-        """The tenant of the queue, and the queue itself where queues have weights: groups take
-        turns at workers."""
+        """Return the queue's fair-share group: its tenant, and the queue itself if queues have
+        weights."""
         return self._room.tenant_of(queue), queue if self._room.has_weights else ""
 
     def shares(self) -> Iterator[Shares]:
-        """All that jobs are charged to."""
+        """Yield the fair-share accounts of tenants and of queues."""
         yield from (self._tenants, self._queues)
 
     def take(self, served: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
-        """As `LaneHeaps.take`."""
+        """Remove up to `count` jobs like `LaneHeaps.take`, and charge their tenants and queues."""
         room, taken = self._room, list[Sequence[Job]]()
         first = self._first_jobs(served, held_from)
         while first.tenants and count > 0:
@@ -97,21 +97,22 @@ class Turns:
         return first
 
     def _of_group(self, served: LaneHeaps, group: Group, held_from: int) -> OfQueue | None:
-        """None: none of its jobs may start now."""
+        """Return the group's heap entry, or None if none of its jobs can start now."""
         place = served.first(group)
         if place is None or place[0][0] >= held_from:
             return None
         return place[0][0], self._queues.turn(group[1]) if group[1] else 0, place[0], group
 
     def _go_on(self, first: _First, tenant: str, entry: OfQueue | None) -> None:
-        """What was first has had its turn; `entry` says what comes next in its group."""
+        """Update the heaps after the first group had its turn. `entry` is that group's next
+        entry."""
         queues = first.queues[tenant]
         _put_first(queues, entry)
         turn = self._tenants.turn(tenant)
         _put_first(first.tenants, (turn, queues[0], tenant) if queues else None)
 
 
-OfQueue = tuple[float, int, HeadKey, Group]  # priority and turn
+OfQueue = tuple[float, int, HeadKey, Group]  # Sorts by priority, then by fair-share turn.
 T = TypeVar("T", bound=tuple[Any, ...])
 
 
@@ -127,7 +128,7 @@ def _second(heap: list[T]) -> T | None:
 
 
 def _put_first(heap: list[T], entry: T | None) -> None:
-    """In the place of the first one, which goes."""
+    """Replace the top of the heap with `entry`, or just remove it if `entry` is None."""
     if entry is None:
         heappop(heap)
     else:
