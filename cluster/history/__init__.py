@@ -1,11 +1,17 @@
-"""The node's own history: finished jobs leave memory and stay readable.
+"""The history: each node's SQLite archive of finished jobs, which have left the replicated state.
 
-Every node writes its own copy from the replicated log; nothing here is replicated or elected. From
-the machine to the disk: `History` and its `buffer`, `ended` (the machine's rows as columns),
-`columns` and `chunk` (columns as bytes), `inserts`, `store` and `schema` (SQLite); thanks to its
-`signatures` a search reads few chunks. `record` is what readers get. What a node never saw end
-comes from another one's file: `gaps` and `lacks` say which, `cutting` and `exchange` hand it over
-in a `piece`.
+Every node writes its own copy from the Raft log. The history itself is not replicated.
+
+* `History` is the entry point. It buffers finished jobs and writes them in a background thread.
+* `FinishedJob` is the row that readers get. If a job finished more than once, the row with the
+  highest log index wins.
+* `Store` is one SQLite connection. It stores rows in *chunks*, which are columnar blobs of many
+  jobs. A chunk holds jobs of one *band*, a range of 4096 consecutive ids.
+* A *gap* is a range of log entries whose finished jobs this node is missing. The `transfer` package
+  fills gaps from peers.
+
+Invariants: the event loop never waits for the disk, the Raft log is truncated only after its rows
+are synced, and replaying a log entry adds no row twice.
 """
 
 from cluster.history.archive import History

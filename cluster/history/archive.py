@@ -1,13 +1,13 @@
-"""Takes finished jobs from the event loop to SQLite, because the loop must not wait for a disk.
+"""`History`, which moves finished jobs from the event loop to SQLite without blocking the loop.
 
-`add` only keeps what the machine left of a log entry's jobs, whatever their number; one thread
-turns that into chunks every few tenths of a second and writes them, others read. A row
-can be read from the moment `add` returns: first from the buffer, then from the file. A crash loses
-what was not synced, but not for good: the log is truncated only behind what `flushed` vouched for,
-and replaying the rest adds the rows again, which changes nothing twice.
+`add` only buffers a reference to the jobs that a log entry finished. A writer thread encodes the
+buffer as chunks and writes them every few tenths of a second. A row is readable as soon as `add`
+returns: first from the buffer, then from the file. A crash loses unsynced rows, but the log is
+truncated only up to the index that `flushed` confirmed, so an idempotent replay restores them.
 
-When the disk is full rows pile up in memory, within limits; beyond them rows are left out, loudly,
-and `flushed` refuses from there on, so that the log keeps what the history lacks.
+When the disk is full, rows accumulate in memory up to a limit. Beyond it, rows are dropped with a
+critical log message and `flushed` raises, so that the log keeps the entries that the history is
+missing.
 """
 
 import asyncio
@@ -41,8 +41,8 @@ from cluster.machine.jobs.notes import Search
 from cluster.machine.queues import SomeQueues
 from cluster.vitals.pace import AT_ONCE, Pace
 
-GATHER_SECONDS = 0.2  # how long the writer waits for company of a first row
-BATCH_ROWS = 8192  # unless so many have gathered before
+GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
+BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
 BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails
 RETRY_SECONDS = 1.0  # after a failed write
@@ -65,21 +65,21 @@ class History:
         self._index_at_open = standing.index_last
         self._index_written = self._index_at_open
         self._index_added = 0
-        self._lacks = MissingHistory(standing)
-        self.exchange = Exchange(path, self._writer_store, self._lacks, self._tell_gap)
+        self._missing = MissingHistory(standing)
+        self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
         self._readers = Readers(path, self.exchange.mended)
-        self.search = self._readers.search  # for questions that others have
+        self.search = self._readers.search  # runs other modules' queries in the search thread
         self.functions, self.crews = PastFunctions(self._readers), PastCrews()
         self.ids = PastIds(self._readers)
         self._upkeep = Upkeep(path, self._writer_store, retention_ms, clock)
         self.hurry = self._upkeep.hurry
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
-        self._index_missing: int | None = None  # the first one that was left out
+        self._index_missing: int | None = None  # first log index whose rows were dropped
         self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
-        self._changed = threading.Condition()  # guards what follows
+        self._changed = threading.Condition()  # guards the attributes below
         self._buffer = Buffer()
         self._writing = Buffer()
-        self._events: list[PastEvent] = []  # of schedules, as the rows in the buffer
+        self._events: list[PastEvent] = []  # buffered schedule events
         self._events_writing: list[PastEvent] = []
         self._waiters: list[_Waiter] = []
         self._gap_listeners: list[Callable[[], None]] = []
@@ -98,7 +98,7 @@ class History:
         return cls(Path(path), retention_ms, clock or SystemClock())
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        """Takes what the log entry `index` finished, to keep. Never waits, never raises."""
+        """Buffers the jobs that log entry `index` finished. Never blocks and never raises."""
         crowded = self._failing or self._buffer.rows >= BUFFER_ROWS_MAX
         if crowded and not self._has_room(index, finished):
             return
@@ -106,68 +106,70 @@ class History:
             buffer = self._buffer
             if index <= self._index_at_open:
                 self._replaying = True
-            self._came(index)
+            self._mark_applied(index)
             is_first = not buffer.rows
             buffer.add(index, finished)
             if is_first or buffer.rows >= BATCH_ROWS:
                 self._changed.notify()
 
     def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
-        """Takes what the log entry `index` did to schedules. Never waits, never raises."""
+        """Buffers the schedule events of log entry `index`. Never blocks and never raises."""
         crowded = self._failing or len(self._events) >= BUFFER_ROWS_MAX
         if crowded and not self._has_room(index, (), len(events)):
             return
         with self._changed:
-            self._came(index)
+            self._mark_applied(index)
             self._events += events
             self._changed.notify()
 
     def skip_to(self, index: int, until_ms: int) -> None:
-        """The log goes on behind `index`: what entries up to there finished, if it has not come by
-        here, is lacking from now on. All of it was finished at `until_ms` or before."""
+        """Records a gap for the entries up to `index` that this node never applied, as after
+        installing a snapshot. All jobs in the gap finished at or before `until_ms`."""
         with self._changed:
-            if not self._lacks.skip_to(index, until_ms):
+            if not self._missing.skip_to(index, until_ms):
                 return
             self._index_added = max(self._index_added, index)
-            self._index_missing = None  # within the gap
+            self._index_missing = None  # the gap covers the dropped rows
             self._changed.notify()
-        gap = self._lacks.gaps[-1]
+        gap = self._missing.gaps[-1]
         log.warning("history %s lacks log entries %d to %d", self._path, gap[0], gap[2])
-        self._tell_gap()
+        self._notify_gap()
 
-    def _tell_gap(self) -> None:
+    def _notify_gap(self) -> None:
         with self._changed:
-            self._replaying = True  # what waits here may come from a peer first
+            self._replaying = True  # a peer may deliver buffered rows before we write them
         for listener in self._gap_listeners:
             listener()
 
     def on_gap(self, listener: Callable[[], None]) -> None:
-        """Called on the event loop when something begins to lack."""
+        """Registers a listener that is called on the event loop when a new gap appears."""
         self._gap_listeners.append(listener)
 
     @property
     def lacks(self) -> Sequence[Gap]:
-        """What is known not to be here, in the order of the log."""
-        return self._lacks.gaps
+        """The known gaps, in log order."""
+        return self._missing.gaps
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that the log finished is here, as far as it is kept."""
-        return not self._lacks.gaps and self._index_missing is None
+        """Whether the history has every finished job within the retention period."""
+        return not self._missing.gaps and self._index_missing is None
 
     def lacking(self, index: int) -> tuple[tuple[int, int], ...]:
-        """The same as (first, last) entries, up to the entry `index`."""
-        found = [gap.entries for gap in self._lacks.gaps]
+        """Returns the missing ranges up to entry `index` as (first, last), including dropped
+        rows."""
+        found = [gap.entries for gap in self._missing.gaps]
         if self._index_missing is not None:
             found.append((self._index_missing, index))
         return tuple((first, min(last, index)) for first, last in found if first <= index)
 
     def kept_since_ms(self) -> int:
-        """What finished before is dropped sooner or later; 0: everything is kept."""
+        """Returns the retention cutoff, before which finished jobs are pruned; 0 if all are
+        kept."""
         return self._clock.now_ms() - self._retention_ms if self._retention_ms else 0
 
     def get(self, job_id: int) -> FinishedJob | None:
-        """A row that is not in the file yet."""
+        """Returns the job's row if it is still in the write buffer. Does not read the file."""
         with self._changed:
             row = self._buffer.find(job_id)
             other = self._writing.find(job_id)
@@ -185,7 +187,7 @@ class History:
         return until is not None and index <= until[0] and at_ms <= until[1]
 
     async def lookup(self, job_id: int) -> FinishedJob | None:
-        """The row of a job, wherever it is; None if it never finished or was pruned.
+        """Returns a job's row from the buffer or the file; None if it never finished or was pruned.
 
         Raises HistoryError when the file cannot be read.
         """
@@ -206,13 +208,15 @@ class History:
         queues: SomeQueues | None = None,
         notes: Search | None = None,
     ) -> list[FinishedJob]:
-        """Up to `limit` matching rows with ids below `before_id`, newest id first.
+        """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
 
-        Fewer mean that there are no more. Raises HistoryError when the file cannot be read.
+        A shorter list means that there are no more. Raises HistoryError when the file cannot be
+        read.
         """
         query = Query(status, queue, name, tag, queues, notes)
         end_id = ID_MAX if before_id is None else before_id
-        # Taken before the file is asked: a row that moves meanwhile is seen twice, not never.
+        # Read the buffer before the file, so that a row written in between is seen twice instead of
+        # missed.
         with self._changed:
             buffered = self._writing.then(self._buffer)
         stored: dict[int, FinishedJob] = {}
@@ -235,9 +239,8 @@ class History:
         before_id: int | None = None,
         limit: int = 100,
     ) -> Sequence[FinishedJob]:
-        """Finished jobs of a schedule, of one occurrence if it is named, newest first.
-
-        Raises HistoryError when the file cannot be read."""
+        """Returns a schedule's finished jobs, newest first, optionally only for the occurrence at
+        `nominal_ms`. Raises HistoryError when the file cannot be read."""
         end_id = ID_MAX if before_id is None else before_id
         with self._changed:
             buffered = self._writing.then(self._buffer)
@@ -253,9 +256,8 @@ class History:
     async def schedule_events(
         self, schedule_id: str, before_seq: int | None = None, limit: int = 100
     ) -> Sequence[PastEvent]:
-        """What happened to a schedule besides its runs, newest first.
-
-        Raises HistoryError when the file cannot be read."""
+        """Returns a schedule's events, such as pauses and missed runs, newest first. Raises
+        HistoryError when the file cannot be read."""
         end_seq = ID_MAX if before_seq is None else before_seq
         with self._changed:
             buffered = [
@@ -274,8 +276,9 @@ class History:
     async def totals(
         self, span_ms: int, since_ms: int, kind: str, pace: Pace = AT_ONCE
     ) -> dict[totals.Key, totals.Total]:
-        """Sums of what ended since then, by hours or days, about half a minute old. Raises
-        HistoryError when the file cannot be read."""
+        """Returns aggregates of the jobs that finished since `since_ms`, from hourly or daily
+        buckets. They lag by about half a minute. Raises HistoryError when the file cannot be
+        read."""
         steps = await self._readers.search(
             lambda store: [s.sums() for s in totals.stored(store.db, span_ms, since_ms, kind)]
         )
@@ -292,7 +295,7 @@ class History:
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
         with self._changed:
-            self._came(index)
+            self._mark_applied(index)
             self._waiters.append((loop, waiter))
             self._changed.notify()
         await waiter
@@ -308,13 +311,13 @@ class History:
         self._deleted[tenant] = index, until_ms
 
     async def erase(self, index: int, tenant: str, until_ms: int) -> None:
-        """What a tenant's jobs and schedules did until then, which was up to the log entry `index`,
-        goes from the file in the next minutes. Raises HistoryError as `flushed`."""
+        """Schedules deletion of a tenant's jobs and schedule events up to `until_ms` and log entry
+        `index`. Deletion takes a few minutes. Raises HistoryError like `flushed`."""
         await self.flushed(index)
         self._upkeep.eraser.ask(tenant, until_ms)
 
     async def close(self) -> None:
-        """Writes and syncs what is buffered, once, then closes the file."""
+        """Makes one attempt to write and sync the buffer, then closes the file."""
         if self._closing:
             return
         with self._changed:
@@ -335,20 +338,21 @@ class History:
             **self.exchange.counts,
             "cached_bytes": self._readers.cached_bytes(),
             "complete": self.is_complete,
-            "entries_lacking": total_entries(self._lacks.gaps),
+            "entries_lacking": total_entries(self._missing.gaps),
             "rows_buffered": self._buffer.rows + self._writing.rows,
             "index_written": self._index_written,
             "failing": self._failing,
         }
 
-    def _came(self, index: int) -> None:
-        """Called with the lock held."""
+    def _mark_applied(self, index: int) -> None:
+        """Records that entry `index` was applied. The caller holds the lock."""
         self._index_added = max(self._index_added, index)
         if self._index_missing is None:
-            self._lacks.came(index)
+            self._missing.came(index)
 
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
-        """While writing fails or lags: whether these rows may be kept. Loud when they may not."""
+        """Whether these rows fit in memory while writing fails or lags. Logs and counts rows that
+        do not fit."""
         size = size_bytes(finished) + 200 * events
         buffered = self._buffer.rows + self._writing.rows + len(self._events)
         buffered += len(finished) + events
@@ -367,7 +371,7 @@ class History:
         return False
 
     def _run(self) -> None:
-        """The writer thread."""
+        """Runs the writer thread: swaps the buffer, writes it and wakes `flushed` callers."""
         waiters: list[_Waiter] = []
         while True:
             with self._changed:
@@ -377,7 +381,7 @@ class History:
                 waiters, self._waiters = waiters + self._waiters, []
                 self._writing, self._buffer = self._buffer, Buffer()
                 self._events_writing, self._events = self._events, []
-                lacks = self._lacks
+                lacks = self._missing
                 lacks.writing, lacks.unwritten = lacks.unwritten, []
                 reached = self._index_added, lacks.complete_to
             try:
@@ -406,7 +410,7 @@ class History:
         return bool(
             self._buffer.rows
             or self._events
-            or self._lacks.unwritten
+            or self._missing.unwritten
             or self._waiters
             or self._closing
         )
@@ -415,7 +419,7 @@ class History:
         return bool(self._buffer.rows >= BATCH_ROWS or self._waiters or self._closing)
 
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
-        events, lacks = self._events_writing, self._lacks
+        events, lacks = self._events_writing, self._missing
         if self._writing.rows or events or lacks.writing or durable:
             ended = Ended.of(self._writing.lots)
             if replaying:
@@ -435,7 +439,7 @@ class History:
             log.info("history %s is written again", self._path)
 
     def _put_back(self, replaying: bool, error: Exception) -> None:
-        """After a failed write: everything waits in the buffer for the next try."""
+        """Returns the rows of a failed write to the buffer for the next attempt."""
         self._counts["write_errors"] += 1
         if not self._failing:
             log.error(
@@ -448,7 +452,7 @@ class History:
             self._replaying = self._replaying or replaying
             self._buffer = self._writing.then(self._buffer)
             self._events = self._events_writing + self._events
-            lacks = self._lacks
+            lacks = self._missing
             lacks.unwritten, lacks.writing = lacks.pending(), []
             self._writing, self._events_writing = Buffer(), []
 
@@ -466,7 +470,9 @@ def _settle(
         if error is None:
             waiter.set_result(None)
         else:
-            waiter.set_exception(HistoryError(f"history is closed unwritten: {error}"))
+            waiter.set_exception(
+                HistoryError(f"the history was closed before its buffer could be written: {error}")
+            )
 
-    with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
+    with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
         loop.call_soon_threadsafe(settle)

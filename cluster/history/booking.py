@@ -1,7 +1,7 @@
-"""Adds what chunks hold to the sums in the file.
+"""Adds the aggregates of newly counted chunks to the hourly and daily totals in the file.
 
-Each statement gives or takes all rows at once: sqlite3 lets go of the interpreter lock with every
-single one, and gets it back late beside a busy loop, while whoever ends jobs waits for the file.
+Each statement reads or writes all its rows at once. sqlite3 releases the GIL for every row and is
+slow to regain it next to a busy event loop, and meanwhile the history writer would be blocked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from cluster.history.chunks import signatures
 from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, Key, Signed, Sums, Total
 
-NAMES_MAX = 1_000  # of each kind in a step; what comes later is counted by tenant, without a name
+NAMES_MAX = 1_000  # per kind and time bucket; further names are counted together per tenant
 
 _encode = msgspec.msgpack.encode
 _decode = msgspec.msgpack.Decoder(Total).decode
@@ -23,7 +23,8 @@ _decode_keys = msgspec.json.Decoder(list[tuple[str, str, str, str, int]]).decode
 
 
 def book(db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signed: Signed) -> None:
-    """Within a transaction: these chunks are counted."""
+    """Stores the sums and signatures of the chunks after `counted_to` up to `last_id`, in the open
+    transaction. Does nothing if the progress marker has moved."""
     changed = db.execute(
         "UPDATE progress SET counted_to = ? WHERE counted_to = ?", (last_id, counted_to)
     )
@@ -38,7 +39,7 @@ def book(db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, sign
         day = steps[DAY_MS, hour_ms - hour_ms % DAY_MS]
         day.setdefault(key, Total()).add(bare)
     for (span_ms, start_ms), found in steps.items():
-        _book_step(db, span_ms, start_ms, found)
+        _update_bucket(db, span_ms, start_ms, found)
     db.execute(
         "DELETE FROM total WHERE span_ms = ? AND start_ms <="
         " (SELECT max(start_ms) FROM total WHERE span_ms = ?) - ?",
@@ -46,10 +47,10 @@ def book(db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, sign
     )
 
 
-def _book_step(
+def _update_bucket(
     db: sqlite3.Connection, span_ms: int, start_ms: int, found: dict[Key, Total]
 ) -> None:
-    """In two statements, as SQLite gives one row in `stored`."""
+    """Adds `found` to the totals of one time bucket, with one read and one write statement."""
     texts, numbers = db.execute(
         "SELECT json_group_array(json_array(kind, queue, name, status, length(numbers))),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total WHERE span_ms = ? AND start_ms = ?",
@@ -60,7 +61,7 @@ def _book_step(
     for *parts, size in _decode_keys(texts):
         known[Key(*parts)] = numbers[at : at + size]
         at += size
-    places = _Places({key[:3] for key in known})
+    places = _KeyLimiter({key[:3] for key in known})
     changed: dict[Key, Total] = {}
     for own, total in found.items():
         key = places.of(own)
@@ -78,9 +79,10 @@ def _book_step(
     )
 
 
-class _Places:
-    """Under which key something is counted in a step that has these already: beyond NAMES_MAX with
-    all others of its tenant, and beyond as many tenants with all others."""
+class _KeyLimiter:
+    """Limits the number of distinct keys in a time bucket. Beyond NAMES_MAX names, a new name
+    falls under its tenant's overflow key. Beyond as many tenants, it falls under a global
+    overflow key."""
 
     def __init__(self, known: set[tuple[str, str, str]]) -> None:
         self._known = known

@@ -1,7 +1,6 @@
-"""Finished jobs that are not in the file yet, as they came: a list per log entry.
+"""The write buffer: finished jobs that are not in the file yet, as one list per log entry.
 
-Filling it costs the same for one job and for a thousand. An index by id is made when somebody asks
-for a job, and only of what has come since the last question.
+Adding a list takes constant time. The index by job id is built lazily, on lookup.
 """
 
 from __future__ import annotations
@@ -15,12 +14,13 @@ from cluster.machine.jobs.lifecycle import STATUS
 
 
 class Buffer:
-    """Is filled and asked by one thread; another one may read `lots`, once nothing is added."""
+    """Finished jobs that wait to be written. One thread adds and queries. Another thread may read
+    `lots` once adding has stopped."""
 
     def __init__(self, lots: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
         self.lots = [] if lots is None else lots
         self.rows = sum(len(finished) for _, finished in self.lots)
-        self._by_id: dict[int, tuple[int, Finished]] = {}  # of the first `_indexed` lots
+        self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
         self._indexed = 0
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
@@ -28,7 +28,7 @@ class Buffer:
         self.rows += len(finished)
 
     def then(self, later: Buffer) -> Buffer:
-        """Both in one. Neither changes with it."""
+        """Returns a new buffer with this buffer's rows followed by those of `later`."""
         return Buffer(self.lots + later.lots)
 
     def find(self, job_id: int) -> FinishedJob | None:
@@ -36,7 +36,7 @@ class Buffer:
         return None if found is None else record_of(found[1], found[0])
 
     def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
-        """Matching rows with smaller ids, newest first."""
+        """Yields matching rows with ids below `before_id`, newest first."""
         by_id = self._all()
         for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
             index, finished = by_id[job_id]
@@ -47,7 +47,7 @@ class Buffer:
     def runs(
         self, schedule_id: str, nominal_ms: int | None, before_id: int
     ) -> Iterator[FinishedJob]:
-        """Jobs of a schedule with smaller ids."""
+        """Yields a schedule's jobs with ids below `before_id`."""
         for job_id, (index, finished) in self._all().items():
             extra = finished.job.extra
             if (

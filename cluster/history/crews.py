@@ -1,7 +1,7 @@
-"""How many workers were there, by the queues that they serve, whenever that changed.
+"""Records worker counts over time for each worker pool (workers that serve the same queues).
 
-Three days are enough to know at which hours workers usually come and go. What a node did not see,
-or could not write, is lacking.
+Three days are kept, enough to learn at which hours workers usually start and stop. Changes that the
+node did not see or could not write are missing.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import NamedTuple
 import msgspec
 
 KEPT_MS = 3 * 86_400_000
-CREWS_MAX = 300  # at a time; the largest ones are kept
-WAITING_MAX = 100_000  # while nothing can be written
+CREWS_MAX = 300  # pools per sample; the largest are kept
+WAITING_MAX = 100_000  # samples buffered while writing fails
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_crew (
@@ -33,7 +33,8 @@ _decode = msgspec.json.Decoder(Queues).decode
 
 
 class Count(NamedTuple):
-    """So many workers served these queues from then on. Without queues: there were none at all."""
+    """The number of workers that served `queues` from `at_ms` on. Empty `queues` means that the
+    cluster had no workers."""
 
     at_ms: int
     queues: Queues
@@ -41,28 +42,29 @@ class Count(NamedTuple):
 
 
 class PastCrews:
-    """`add` is called from the event loop, `write` and `written` from the thread that writes."""
+    """Buffers worker counts for the history writer. The event loop calls `add`; the writer thread
+    calls `write` and `written`."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # guards what follows
+        self._lock = threading.Lock()  # guards the attributes below
         self._waiting: list[Count] = []
         self._writing = 0
 
     def add(self, at_ms: int, workers: Mapping[Queues, int]) -> None:
-        """Everybody who is there at this moment."""
+        """Buffers the size of every worker pool at `at_ms`."""
         largest = sorted(workers.items(), key=lambda crew: -crew[1])[:CREWS_MAX]
         with self._lock:
             if len(self._waiting) < WAITING_MAX:
                 self._waiting += [Count(at_ms, *crew) for crew in largest or [((), 0)]]
 
     def write(self, db: sqlite3.Connection) -> None:
-        """Adds what waits to the open transaction."""
+        """Writes the buffered counts in the open transaction."""
         with self._lock:
             counts = [*self._waiting]
         self._writing = len(counts)
         if not counts:
             return
-        db.execute(  # the last count before that is true until the next one
+        db.execute(  # keep the last count before the cutoff: it holds until the next one
             "DELETE FROM past_crew WHERE at_ms <"
             " (SELECT max(at_ms) FROM past_crew WHERE at_ms < ?)",
             (counts[-1].at_ms - KEPT_MS,),
@@ -76,14 +78,14 @@ class PastCrews:
         )
 
     def written(self) -> None:
-        """The transaction is in the file."""
+        """Drops the counts that `write` wrote, after the transaction has committed."""
         with self._lock:
             del self._waiting[: self._writing]
         self._writing = 0
 
 
 def read(db: sqlite3.Connection) -> list[Count]:
-    """The oldest first. SQLite gives one row, as in `totals.stored`."""
+    """Returns all counts, oldest first. Fetches them as one row to avoid GIL contention."""
     (found,) = db.execute(
         "SELECT json_group_array(json_array(at_ms, queues, workers)) FROM"
         " (SELECT * FROM past_crew ORDER BY at_ms)"
@@ -95,5 +97,5 @@ def read(db: sqlite3.Connection) -> list[Count]:
 
 
 def forget(db: sqlite3.Connection, queues: tuple[str, str]) -> None:
-    """Within a transaction: workers of queues from one name to another."""
+    """Deletes, in the open transaction, the pools whose first queue is in the range `queues`."""
     db.execute("DELETE FROM past_crew WHERE first_queue >= ? AND first_queue < ?", queues)

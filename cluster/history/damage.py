@@ -1,8 +1,8 @@
-"""Damage that shows while the node runs: a chunk that is not what was written.
+"""Quarantines a corrupt chunk that is found while the node runs.
 
-It is taken out of the file, and what the log entries that it held rows of finished is lacking from
-then on, as if it had never come by here: the peers have it. That the chunk's neighbours hold rows
-of the same entries does no harm, for what is there already is not taken in a second time.
+The chunk is moved out of the database, and its log entries become a gap that peers fill. Other
+chunks may hold rows of the same entries. That is harmless, because fetched rows are
+deduplicated.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = logging.getLogger("quorate.history")
 
 
 def take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
-    """Puts a damaged chunk into a file of its own. Raises HistoryError."""
+    """Moves a damaged chunk to a separate file and records a gap. Raises HistoryError."""
     try:
         with transaction(db):
             _take_out(db, path, chunk_id)
@@ -34,26 +34,26 @@ def _take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
         "SELECT first_index, last_index, finished_ms, rows FROM chunk WHERE id = ?", (chunk_id,)
     ).fetchone()
     if found is None:
-        return  # somebody else was faster
+        return  # the chunk is already gone
     first, last, finished_ms, blob = found
     aside = path.with_name(f"{path.name}.damaged-chunk-{chunk_id}")
-    write_file(FILES, aside, blob)  # on disk before the file lets go of it
+    write_file(FILES, aside, blob)  # sync the copy before deleting the chunk
     gaps.add(db, [Gap(first, 0, last, finished_ms)])
     db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,))
     log.error(
-        "history %s: chunk %d is damaged and set aside as %s; what log entries %d to %d finished "
-        "is lacking until a peer gives it",
+        "history %s: chunk %d is damaged and set aside as %s; the jobs that log entries "
+        "%d to %d finished are missing until they are fetched from a peer",
         path, chunk_id, aside.name, first, last,
     )  # fmt: skip
 
 
 class Unrepaired:
-    """Tells once of damage that stays."""
+    """Logs damage that cannot be repaired, without repeating the same message."""
 
     def __init__(self) -> None:
-        self._told = ""
+        self._last_message = ""
 
     def tell(self, error: HistoryError) -> None:
-        if self._told != str(error):
-            self._told = str(error)
+        if self._last_message != str(error):
+            self._last_message = str(error)
             log.error("%s: stop the node, move the file away and start the node", error)

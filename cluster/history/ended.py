@@ -1,8 +1,8 @@
-"""Jobs that ended, as the machine left them: what the history makes of their last rows.
+"""Converts the state machine's rows of finished jobs into the history's columns and records.
 
-The machine lets go of a row when its job ends, and a job that comes back gets another one. So rows
-are handed as they are to the thread that writes, and read there: one pass per field, instead of one
-object per job.
+The state machine releases a job's row when the job finishes, and a revived job gets a new row. The
+writer thread can therefore read these rows without copying. It makes one pass per field instead of
+creating one object per job.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _needs = msgspec.msgpack.Decoder(Needs)
 
 
 class Ended:
-    """Finished jobs in the order of their ids, each once: the one with the highest index. `before`
-    are earlier ends of jobs that came back since. Nobody finds them, but sums count each."""
+    """A batch of finished jobs, sorted by id, with only the latest outcome of each job. `before`
+    holds earlier outcomes of revived jobs, which lookups never return but totals count."""
 
     before: Ended | None = None
 
@@ -51,28 +51,28 @@ class Ended:
 
     @classmethod
     def of(cls, lots: Collection[tuple[int, Sequence[Finished]]]) -> Ended:
-        """`lots` are what single log entries finished, with their indexes."""
+        """Builds a batch from pairs of a log index and the jobs that the entry finished."""
         if (parts := _parts_of(lots)) is not None:
             return EndedInParts(parts)
         finished: list[Finished] = []
         indexes: list[int] = []
-        for index, lot in lots:
-            finished += lot
-            indexes += [index] * len(lot)
+        for index, entry_jobs in lots:
+            finished += entry_jobs
+            indexes += [index] * len(entry_jobs)
         return cls(finished, indexes)._in_order()
 
     def _in_order(self) -> Ended:
         ids = self.ids
-        if ids and ids == [*range(ids[0], ids[0] + len(ids))]:  # as mostly
+        if ids and ids == [*range(ids[0], ids[0] + len(ids))]:  # the common case
             return self
         if len(set(ids)) < len(ids):
-            return self._each_once()
+            return self._deduplicated()
         if sorted(ids) != ids:
             return self.only(sorted(range(len(ids)), key=ids.__getitem__))
         return self
 
     def in_turn(self) -> Iterator[Ended]:
-        """All of them, earlier ends first."""
+        """Yields the batches of earlier outcomes, then this batch."""
         if self.before is not None:
             yield from self.before.in_turn()
         yield self
@@ -81,7 +81,7 @@ class Ended:
         return len(self.ids)
 
     def indexes(self) -> list[int]:
-        """The log entry of each."""
+        """Returns the log index at which each job finished."""
         return self._indexes
 
     def only(self, positions: Sequence[int]) -> Ended:
@@ -90,7 +90,7 @@ class Ended:
             [self._indexes[position] for position in positions],
         )
 
-    def _each_once(self) -> Ended:
+    def _deduplicated(self) -> Ended:
         latest: dict[int, int] = {}
         for position, job_id in enumerate(self.ids):
             other = latest.get(job_id)
@@ -103,7 +103,7 @@ class Ended:
         return once
 
     def runs(self) -> list[tuple[int, str, int, int]]:
-        """Those of schedules: (id, schedule, nominal ms, finished ms)."""
+        """Returns (id, schedule, nominal ms, finished ms) for each job that a schedule launched."""
         if _has_none(self.extras):
             return []
         return [
@@ -113,13 +113,13 @@ class Ended:
         ]
 
     def values(self, start: int, stop: int) -> Values:
-        """The fields of a `FinishedJob` of these rows, one column each."""
+        """Returns the rows from `start` to `stop` as one column per `FinishedJob` field."""
         finished, jobs = self.finished[start:stop], self.jobs[start:stop]
-        specs = _once([job.kind.spec for job in jobs])
+        specs = _collapse([job.kind.spec for job in jobs])
         values: Values = {
             "job_id": self.ids[start:stop],
             "index": self._indexes[start:stop],
-            "status": [STATUS[state] for state in _once([job.state for job in jobs])],
+            "status": [STATUS[state] for state in _collapse([job.state for job in jobs])],
             "name": [spec.name for spec in specs],
             "queue": [spec.queue for spec in specs],
             "tags": [spec.tags for spec in specs],
@@ -134,8 +134,8 @@ class Ended:
             "payload": [job.payload for job in jobs],
             "output": [each.output for each in finished],
         }
-        if _have_more(finished):
-            values |= _values_of_more(finished)
+        if _have_rare_fields(finished):
+            values |= _rare_columns(finished)
         extras = self.extras[start:stop]
         if not _has_none(extras):
             values |= _values_of_extras([extra or NO_EXTRA for extra in extras])
@@ -143,7 +143,8 @@ class Ended:
 
 
 class Part(msgspec.Struct, gc=False):
-    """Jobs that one log entry ended, with rising ids: `rows`, or `together` if they had none."""
+    """Jobs that one log entry finished, in ascending id order. They are in `rows`, or in `together`
+    if they finished as a slice without individual rows."""
 
     index: int
     ids: Sequence[int]
@@ -158,7 +159,8 @@ class Part(msgspec.Struct, gc=False):
         return Part(self.index, ids, rows, together)
 
     def some(self) -> tuple[Sequence[Finished], list[int]]:
-        """Rows that are like all, but for payload and output, and for how many each stands."""
+        """Returns representative rows and the number of jobs that each stands for. Those jobs
+        differ only in id, payload and output."""
         if self.together is None:
             return self.rows, [1] * len(self.rows)
         return [self.together.first()], [len(self.ids)]
@@ -181,7 +183,8 @@ class Part(msgspec.Struct, gc=False):
 
 
 class EndedInParts(Ended):
-    """Most of them ended without having had rows, so whole columns are known from a few of them."""
+    """A batch in which jobs finished as slices without rows. It builds whole columns from a few
+    representative rows."""
 
     def __init__(self, parts: list[Part]) -> None:
         self._parts = parts
@@ -203,7 +206,8 @@ class EndedInParts(Ended):
     def values(self, start: int, stop: int) -> Values:
         parts = [*self._between(start, stop)]
         some, indexes, times = list[Finished](), list[int](), list[int]()
-        have_rows = not any(part.together for part in parts)  # others, elsewhere, have none
+        # the slices may all be outside this range
+        have_rows = not any(part.together for part in parts)
         for part in parts:
             rows, each_times = part.some()
             some += rows
@@ -233,10 +237,11 @@ class EndedInParts(Ended):
 
 
 def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[Part] | None:
-    """What has ended in the order of the ids, if there are jobs without rows among it."""
-    if not any(isinstance(lot, Lot) and lot.unmade for _, lot in lots):
+    """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
+    are out of order or interleaved."""
+    if not any(isinstance(entry_jobs, Lot) and entry_jobs.unmade for _, entry_jobs in lots):
         return None
-    parts = [part for index, lot in lots for part in _parts_of_lot(index, lot)]
+    parts = [part for index, entry_jobs in lots for part in _parts_of_entry(index, entry_jobs)]
     parts.sort(key=lambda part: part.ids[0])
     last = 0
     for part in parts:
@@ -244,23 +249,25 @@ def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[Part] | 
         if ids[0] <= last or [*ids] != sorted(ids):
             return None
         last = ids[-1]
-        if last - ids[0] == len(ids) - 1:  # as mostly: then each costs nothing from here on
+        if last - ids[0] == len(ids) - 1:  # common case: contiguous ids fit in a range
             part.ids = range(ids[0], last + 1)
     return parts
 
 
-def _parts_of_lot(index: int, lot: Sequence[Finished]) -> Iterator[Part]:
-    for rows, together in lot.pieces() if isinstance(lot, Lot) else [(lot, None)]:
+def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[Part]:
+    for rows, together in (
+        entry_jobs.pieces() if isinstance(entry_jobs, Lot) else [(entry_jobs, None)]
+    ):
         if isinstance(together, EndedTogether):
             yield Part(index, together.ids, (), together)
         elif rows:
-            if rows[0].job.id > rows[-1].job.id:  # a purge begins with the newest
+            if rows[0].job.id > rows[-1].job.id:  # a purge lists the newest job first
                 rows = sorted(rows, key=lambda each: each.job.id)  # noqa: PLW2901
             yield Part(index, [each.job.id for each in rows], rows, None)
 
 
 def record_of(finished: Finished, index: int) -> FinishedJob:
-    """The same for a single job."""
+    """Converts one finished job of the state machine into a history record."""
     job = finished.job
     spec, extra = job.kind.spec, job.extra or NO_EXTRA
     return FinishedJob(
@@ -298,7 +305,7 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
 
 
 def finished_of(row: FinishedJob) -> Finished:
-    """The way back: what the machine would have told of the job of this row."""
+    """Converts a history record back into the state machine's form; the inverse of `record_of`."""
     spec = _specs.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
     kind = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
     extra = JobExtra(
@@ -321,14 +328,14 @@ def finished_of(row: FinishedJob) -> Finished:
 
 
 def spent_of(row: FinishedJob) -> Spent | None:
-    """None: nobody said a price."""
+    """Returns the job's cost, or None if no price was reported."""
     if row.paid < 0:
         return None
     return Spent(row.paid, row.wasted, row.off_peak, row.preemptible)
 
 
 def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
-    if type(needs) is KeyUsage:  # by far the most: this is what the objects below would write
+    if type(needs) is KeyUsage:  # fast path for the common case; same bytes as below
         before, after = _around_value(needs.name)
         return before + _encode(needs.value) + after
     if isinstance(needs, SetRow):
@@ -338,7 +345,7 @@ def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _around_value(key: str) -> tuple[bytes, bytes]:
-    """What stands before and after the value of the only key."""
+    """Returns the encoded bytes before and after the value, for a job with this single key."""
     whole, value = _encode(((), (((key, "", 1),), None))), _encode("")
     at = whole.rindex(value)
     return whole[:at], whole[at + len(value) :]
@@ -356,7 +363,7 @@ def _attempt(past: PastAttempt) -> Attempt:
 
 
 def size_bytes(finished: Sequence[Finished]) -> int:
-    """About how much memory these hold."""
+    """Estimates the memory that these jobs use."""
     return sum(
         len(each.job.payload) + len(each.output or b"") + len(each.log) + 500 for each in finished
     )
@@ -364,12 +371,12 @@ def size_bytes(finished: Sequence[Finished]) -> int:
 
 @lru_cache(maxsize=1024)
 def spec_bytes(spec: JobSpec) -> bytes:
-    """Like jobs share their spec, so it is rarely encoded."""
+    """Encodes a spec. The result is cached because many jobs share one spec."""
     return _encode(spec)
 
 
-def _once(values: list[Any]) -> list[Any]:
-    """A single value for many like ones."""
+def _collapse(values: list[Any]) -> list[Any]:
+    """Collapses a list of equal values to one element."""
     return values[:1] if values.count(values[0]) == len(values) else values
 
 
@@ -377,9 +384,9 @@ def _has_none(extras: list[Any]) -> bool:
     return extras.count(None) == len(extras)
 
 
-def _have_more(finished: list[Finished]) -> bool:
-    """Whether any of them has what few jobs have. One look at all of it takes a quarter of the time
-    that a column for each would."""
+def _have_rare_fields(finished: list[Finished]) -> bool:
+    """Whether any job has a rarely used field. This check takes a quarter of the time of building
+    those columns."""
     having = [
         each for each in finished
         if each.error_type or each.error_message or each.log or each.needs is not None
@@ -388,7 +395,7 @@ def _have_more(finished: list[Finished]) -> bool:
     return bool(having)
 
 
-def _values_of_more(finished: list[Finished]) -> Values:
+def _rare_columns(finished: list[Finished]) -> Values:
     values: Values = {
         "error_type": [each.error_type for each in finished],
         "error_message": [each.error_message for each in finished],

@@ -16,7 +16,7 @@ Lot = tuple[int, Sequence[Finished]]  # a log index and its rows
 
 
 def rows_of_entry(effects: Effects, index: int) -> list[Lot]:
-    """The rows that the entry at `index` adds, earlier ends first. No lot is empty."""
+    """Returns the rows that entry `index` adds, as non-empty lists with earlier outcomes first."""
     if not (effects.has_replays or effects.jobs_undone or effects.jobs_dead_again):
         return [(index, effects.jobs_finished)] if effects.jobs_finished else []
     rows = Ended()
@@ -35,8 +35,9 @@ def rows_of_entry(effects: Effects, index: int) -> list[Lot]:
 
 
 def _in_order(effects: Effects) -> list[Finished]:
-    """All ends, so that each job's last one comes last. Undone ends can come first: a job that
-    does not end again after an undo is live, and nobody reads a live job from the history."""
+    """Returns all outcomes, ordered so that each job's final outcome comes last. Undone outcomes
+    can come first: a job that does not finish again after an undo is live, and live jobs are not
+    read from the history."""
     finished, ends, start = [*effects.jobs_finished], [*effects.jobs_undone], 0
     for position, failure in effects.jobs_dead_again:
         ends += [*finished[start:position], failure]

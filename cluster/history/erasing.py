@@ -1,7 +1,7 @@
-"""Takes out finished jobs of deleted tenants, and what befell their schedules.
+"""Deletes the finished jobs and schedule events of deleted tenants from the history.
 
-A chunk that has such jobs is replaced by one with the others, in one transaction, as where chunks
-are merged. Sums of the day on which it was deleted stay: they are also of who came later.
+A chunk with such jobs is atomically replaced by a chunk with the remaining jobs. Totals for the day
+of the deletion stay, because they may include a later tenant with the same name.
 """
 
 from __future__ import annotations
@@ -18,38 +18,40 @@ from cluster.history.record import HistoryDamagedError
 from cluster.history.schema import transaction
 from cluster.history.store import Store
 
-SEARCHED_CHUNKS = 1_024  # in one step, by what is said of them
+SEARCHED_CHUNKS = 1_024  # chunks whose labels are checked in one step
 
 
 class Eraser:
-    """Works in steps. Between two of them nothing is held, and anything may happen to the file."""
+    """Erases tenants incrementally. It holds no lock between steps, so the file may change."""
 
     def __init__(self, reader: Store, writer: Store) -> None:
         self._reader = reader
         self._writer = writer
-        self._asked: dict[str, int] = {}  # by tenant: what ended at that time or before
+        self._requests: dict[str, int] = {}  # by tenant: erase what finished up to this time
 
     def ask(self, tenant: str, until_ms: int) -> None:
-        """May be called in another thread."""
-        self._asked[tenant] = until_ms
+        """Requests erasure of a tenant's data up to `until_ms`. Safe to call from any thread."""
+        self._requests[tenant] = until_ms
 
     def steps(self) -> Iterator[None]:
-        """Until all is gone; anew after an error. May raise HistoryError and sqlite3.Error."""
-        while asked := dict(self._asked):
-            for chunk_id in self._chunks(asked):
+        """Yields after each step until all requests are done. Call it again after an error. May
+        raise HistoryError and sqlite3.Error."""
+        while requests := dict(self._requests):
+            for chunk_id in self._chunks(requests):
                 if chunk_id:
-                    with suppress(HistoryDamagedError):  # whoever asks for a job of it tells
-                        self._thin_out(chunk_id, asked)
+                    with suppress(HistoryDamagedError):  # a later lookup reports the damage
+                        self._rewrite_chunk(chunk_id, requests)
                 yield
-            for tenant, until_ms in asked.items():
+            for tenant, until_ms in requests.items():
                 while self._forget_some(tenant, until_ms):
                     yield
-                if self._asked[tenant] == until_ms:
-                    del self._asked[tenant]
+                if self._requests[tenant] == until_ms:
+                    del self._requests[tenant]
 
-    def _chunks(self, asked: Mapping[str, int]) -> Iterator[int]:
-        """Those that may have such jobs; 0 now and then, as the search takes its time."""
-        labels, last = json.dumps([f"\nq={tenant}." for tenant in asked]), 0
+    def _chunks(self, requests: Mapping[str, int]) -> Iterator[int]:
+        """Yields the ids of chunks that may hold these tenants' jobs, and 0 after each search query
+        so that the caller can pause."""
+        labels, last = json.dumps([f"\nq={tenant}." for tenant in requests]), 0
         while True:
             start = last
             (last,) = self._reader.db.execute(
@@ -68,11 +70,12 @@ class Eraser:
             for (chunk_id,) in found:
                 yield chunk_id
 
-    def _thin_out(self, chunk_id: int, asked: Mapping[str, int]) -> None:
-        """Leaves the jobs of others."""
+    def _rewrite_chunk(self, chunk_id: int, requests: Mapping[str, int]) -> None:
+        """Rewrites a chunk without the jobs of the deleted tenants."""
         rows = self._reader.chunk(chunk_id)
-        left = [*_left(rows, asked)]
-        if len(left) == len(rows.ids) or not rows.is_whole:  # a later release wrote more of others
+        left = [*_kept_positions(rows, requests)]
+        # rewriting would lose fields that a later release wrote
+        if len(left) == len(rows.ids) or not rows.is_whole:
             return
         values = chunk.thinned(rows, left)
         packed = chunk.compressed(chunk.encode(values, len(left))) if left else None
@@ -80,13 +83,15 @@ class Eraser:
         with self._writer.lock, transaction(db):
             inserts, is_counted = Inserts(db), totals.is_counted(db, chunk_id)
             gone = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount
-            if gone and packed is not None:  # else it has been merged, and is met again
+            # a chunk that was merged meanwhile is found again later
+            if gone and packed is not None:
                 inserts.instead(values, *packed, is_counted=is_counted)
             inserts.done()
 
     def _forget_some(self, tenant: str, until_ms: int) -> bool:
-        """Whether there was anything to forget of functions and schedules; the sums go last."""
-        names = f"{tenant}.", f"{tenant}/"  # from the first to before the second
+        """Deletes one batch of a tenant's steps or schedule records and returns True. When none are
+        left, deletes its totals and worker counts and returns False."""
+        names = f"{tenant}.", f"{tenant}/"  # half-open range of the tenant's names
         with self._writer.lock, transaction(self._writer.db):
             if functions.forget(self._writer.db, names, until_ms):
                 return True
@@ -97,10 +102,10 @@ class Eraser:
         return False
 
 
-def _left(rows: Chunk, asked: Mapping[str, int]) -> Iterator[int]:
-    """Positions of jobs that stay."""
+def _kept_positions(rows: Chunk, requests: Mapping[str, int]) -> Iterator[int]:
+    """Yields the positions of the jobs to keep."""
     ended = zip(rows.column("queue"), rows.column("finished_ms"), strict=True)
     for position, (queue, finished_ms) in enumerate(ended):
         tenant, dot, _ = queue.partition(".")
-        if not dot or finished_ms > asked.get(tenant, -1):
+        if not dot or finished_ms > requests.get(tenant, -1):
             yield position

@@ -1,8 +1,7 @@
-"""What functions had saved of their steps, for some days after the end of their jobs.
+"""Keeps the step journals of durable functions for a few days after their jobs finish.
 
-The steps travel with the rows of their jobs: to a member that fetches history, and into a backup
-with history. Steps that cannot be written in time are left out. Jobs that saved nothing cost
-nothing here.
+Steps are included with their jobs' rows when a peer fetches history and in backups with history.
+Steps are dropped if the write buffer is full. Jobs without steps cost nothing here.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ if TYPE_CHECKING:
     from cluster.history.readers import Readers
 
 KEPT_MS = 3 * 86_400_000
-WAITING_BYTES_MAX = 128 << 20  # of what is not written yet
+WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
 FORGOTTEN_AT_ONCE = 1_000
 PAGE_ROWS, PAGE_BYTES = 2_000, 4 << 20  # read at a time for a backup
-PACKING = 1  # zlib's level: much of it is text, and some is encrypted
+PACKING = 1  # zlib level; the data is mostly text, and some is encrypted
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_function (
@@ -65,18 +64,18 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class PastFunctions:
-    """`add` and `find` are called from the event loop, `write` and `written` from the thread that
-    writes."""
+    """Buffers and looks up the step journals of finished jobs. The event loop calls `add` and
+    `find`; the writer thread calls `write` and `written`."""
 
     def __init__(self, readers: Readers) -> None:
         self._readers = readers
-        self._lock = threading.Lock()  # guards what follows
+        self._lock = threading.Lock()  # guards the attributes below
         self._waiting: dict[int, tuple[str, int, Function]] = {}
         self._writing: list[tuple[int, Function]] = []
         self._bytes = 0
 
     def add(self, ended: Iterable[tuple[Job, Function]], now_ms: int) -> None:
-        """Never waits, never raises: what there is no room for is left out."""
+        """Buffers step journals, dropping those that do not fit. Never blocks and never raises."""
         with self._lock:
             for job, function in ended:
                 if (earlier := self._waiting.pop(job.id, None)) is not None:  # it ended again
@@ -86,7 +85,8 @@ class PastFunctions:
                     self._bytes += function.size
 
     async def find(self, job_id: int) -> Function | None:
-        """None if it saved nothing, or that is gone. Raises HistoryError."""
+        """Returns a job's step journal; None if it had none or it was pruned. Raises
+        HistoryError."""
         with self._lock:
             waiting = self._waiting.get(job_id)
         if waiting is not None:
@@ -94,7 +94,7 @@ class PastFunctions:
         return await self._readers.look_up(lambda store: store.function(job_id))
 
     def write(self, db: sqlite3.Connection) -> None:
-        """Adds what waits to the open transaction."""
+        """Writes the buffered journals in the open transaction."""
         with self._lock:
             rows = [*self._waiting.items()]
         self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
@@ -105,7 +105,7 @@ class PastFunctions:
             )
 
     def written(self) -> None:
-        """The transaction is in the file."""
+        """Drops the journals that `write` wrote, after the transaction has committed."""
         with self._lock:
             for job_id, function in self._writing:
                 waiting = self._waiting.get(job_id)
@@ -122,13 +122,13 @@ def read(db: sqlite3.Connection, job_id: int) -> Function | None:
 
 
 def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
-    """The stored bytes of those of these jobs that have steps."""
+    """Returns the stored size in bytes for each of these jobs that has steps."""
     sql = f"SELECT job_id, length(said) FROM past_function WHERE job_id IN {_LISTED}"
     return dict(db.execute(sql, (json.dumps(job_ids),)))
 
 
 def stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
-    """The rows of those of these jobs that have steps."""
+    """Returns the stored row for each of these jobs that has steps."""
     sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_LISTED}"
     return [StoredSteps(*row) for row in db.execute(sql, (json.dumps(job_ids),))]
 
@@ -147,7 +147,7 @@ def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
 
 
 def take(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
-    """Adds rows of another history to the open transaction, but never over a later end's."""
+    """Adds rows from another history in the open transaction, unless a newer row exists."""
     db.executemany(
         "INSERT INTO past_function VALUES (?, ?, ?, ?) ON CONFLICT (job_id) DO UPDATE SET"
         " queue = excluded.queue, finished_ms = excluded.finished_ms, said = excluded.said"
@@ -157,7 +157,7 @@ def take(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
 
 
 def prune(db: sqlite3.Connection, before_ms: int, most: int) -> int:
-    """Forgets up to so many of jobs that ended earlier; returns how many."""
+    """Deletes up to `most` journals of jobs that finished before `before_ms`; returns the count."""
     return db.execute(
         "DELETE FROM past_function WHERE job_id IN (SELECT job_id FROM past_function"
         " WHERE finished_ms < ? ORDER BY finished_ms LIMIT ?)",
@@ -166,8 +166,8 @@ def prune(db: sqlite3.Connection, before_ms: int, most: int) -> int:
 
 
 def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> int:
-    """Forgets some of jobs that ended until then, in queues from one name to another; returns how
-    many."""
+    """Deletes one batch of journals of jobs that finished by `until_ms` in the queue name range
+    `queues`; returns the count."""
     return db.execute(
         "DELETE FROM past_function WHERE job_id IN (SELECT job_id FROM past_function"
         " WHERE queue >= ? AND queue < ? AND finished_ms <= ? LIMIT ?)",

@@ -1,4 +1,4 @@
-"""Whether finished jobs are still there, asked of many at a time."""
+"""Checks in bulk which job ids the history file still holds."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
     from cluster.history.readers import Readers
     from cluster.history.store import Store
 
-SLICE = 50  # ids that are looked up before others get their turn
+SLICE = 50  # ids looked up before other searches get a turn
 
 
 class PastIds:
-    """Called from the event loop."""
+    """Checks job ids against the history file. Use it from the event loop."""
 
     def __init__(self, readers: Readers) -> None:
         self._readers = readers
 
     async def known(self, job_ids: Sequence[int]) -> set[int]:
-        """Those that the file has. Raises HistoryError."""
+        """Returns the ids that are in the file. Raises HistoryError."""
         found = set[int]()
         for start in range(0, len(job_ids), SLICE):
             some = job_ids[start : start + SLICE]

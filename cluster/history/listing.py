@@ -1,9 +1,8 @@
-"""The rows of one band in the order of a listing, read no further than somebody looks.
+"""Lazily merges the chunks of one band (4096 job ids) into a listing, highest id first.
 
-A band has one chunk or thousands, which may overlap, and a job that finished twice has a row in two
-of them: only the later one counts. So the chunks are swept from the highest id down: each is read
-when the listing comes to its last id, and a chunk that cannot match only where it might hold the
-later row of a job that does.
+A band can have thousands of overlapping chunks. A job that finished twice has a row in two of them,
+and only the later row counts. A chunk is read when the merge reaches its highest id. A chunk that
+cannot match the query is read only if it might supersede a matching row.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from cluster.history.record import Query
 
 
 class Outline(NamedTuple):
-    """What is known of a chunk without reading it. `fits`: rows of it may match the question."""
+    """A chunk's metadata, available without decoding it. `fits` means that it may match the
+    query."""
 
     chunk_id: int
     first_id: int
@@ -29,13 +29,13 @@ class Outline(NamedTuple):
 def newest(
     outlines: Sequence[Outline], read: Callable[[int], Chunk], query: Query, before_id: int
 ) -> Iterator[tuple[Chunk, int]]:
-    """Where the matching rows with smaller ids are, highest id first.
-
-    `outlines` are all chunks of the band, highest last id first."""
-    reaching: list[Outline] = []  # those that may hold the job at hand
-    heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []  # the next row of each that fits
-    # Those that were read stay for as long as they reach: together they may be larger than any
-    # cache, and each is asked about every job.
+    """Yields (chunk, position) for matching rows with ids below `before_id`, highest id first.
+    `outlines` must list all chunks of the band by descending last id."""
+    reaching: list[Outline] = []  # chunks that may hold the current job
+    # heap of each candidate chunk's next row
+    heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []
+    # Pin decoded chunks while their id range covers the current job. Each is checked for every job,
+    # and together they may exceed the cache.
     held: dict[int, Chunk] = {}
 
     def once(chunk_id: int) -> Chunk:
@@ -80,7 +80,7 @@ def _push(
 def _is_replaced(
     job_id: int, index: int, reaching: Sequence[Outline], read: Callable[[int], Chunk]
 ) -> bool:
-    """Whether the job finished again later than by the log entry `index`."""
+    """Whether the job finished again after log entry `index`."""
     for outline in reaching:
         if outline.last_index > index:
             rows = read(outline.chunk_id)

@@ -1,7 +1,7 @@
-"""Who reads the file: the look-ups of single jobs, and beside them everything that may take longer.
+"""Runs history reads off the event loop, with one thread for lookups and one for searches.
 
-Each has a thread and a connection. A search is done in slices of a bounded time, and several take
-turns, so that a short one does not wait for the end of a long one.
+Each thread has its own connection. Searches run in time-limited slices and take turns, so a short
+search does not wait for a long one to end.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ SEARCH_CACHE_BYTES = 8 << 20
 T = TypeVar("T")
 
 
-class Mended(Protocol):
-    """Repeats what met a damaged chunk, without it."""
+class RetryAfterRepair(Protocol):
+    """A function that runs a read, and retries it after quarantining any damaged chunk."""
 
     async def __call__(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
 
 
 class Readers:
-    """All methods are called from one event loop. They raise HistoryError when the file cannot be
-    read."""
+    """The lookup and search threads. Call all methods from one event loop. They raise HistoryError
+    when the file cannot be read."""
 
-    def __init__(self, path: Path, mended: Mended) -> None:
+    def __init__(self, path: Path, mended: RetryAfterRepair) -> None:
         self._path = path
-        self._mended = mended
+        self._with_repair = mended
         self.stores = (Store(path, LOOKUP_CACHE_BYTES), Store(path, SEARCH_CACHE_BYTES))
         self._threads = (
             ThreadPoolExecutor(1, thread_name_prefix="history-reader"),
@@ -42,11 +42,11 @@ class Readers:
         self._closed = False
 
     async def look_up(self, work: Callable[[Store], T]) -> T:
-        """For what reads a chunk or two."""
+        """Runs a short read, of a chunk or two, in the lookup thread."""
         return await self._run(0, work)
 
     async def search(self, work: Callable[[Store], T]) -> T:
-        """For a slice of anything else."""
+        """Runs one slice of a longer read in the search thread."""
         return await self._run(1, work)
 
     async def _run(self, which: int, work: Callable[[Store], T]) -> T:
@@ -57,14 +57,14 @@ class Readers:
                 raise HistoryError(f"history {self._path} is closed")
             return loop.run_in_executor(self._threads[which], _locked, work, store)
 
-        return await self._mended(attempt)
+        return await self._with_repair(attempt)
 
     def cached_bytes(self) -> int:
-        """How much memory the chunks take that were read lately."""
+        """Returns the memory used by the chunk caches."""
         return sum(store.cached_bytes for store in self.stores)
 
     async def close(self) -> None:
-        """Waits for the slices that are under way."""
+        """Waits for running reads, then closes the connections."""
         self._closed = True
         loop = asyncio.get_running_loop()
         for thread, store in zip(self._threads, self.stores, strict=True):

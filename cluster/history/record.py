@@ -1,7 +1,7 @@
-"""What is kept of a finished job.
+"""The history's record types and errors.
 
-Fields are only ever appended, with defaults, so that old rows stay readable. Times are epoch
-milliseconds, 0 means none. Payload and output are opaque.
+Fields may only be appended, with defaults, so that old rows stay readable. Times are epoch
+milliseconds, and 0 means none. Payload and output are opaque.
 """
 
 from collections.abc import Sequence
@@ -18,8 +18,8 @@ class HistoryError(Exception):
 
 
 class HistoryDamagedError(HistoryError):
-    """What is in the file is not what was written; trying again does not help. `chunk_id` names the
-    one chunk that it is about, 0: it is not about one."""
+    """The file's content is corrupt, so retrying does not help. `chunk_id` is the damaged chunk, or
+    0 if the damage is not limited to one chunk."""
 
     chunk_id = 0
 
@@ -64,10 +64,10 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     expires_at_ms: int = 0
     deadline_ms: int = 0
     attempts: tuple[PastAttempt, ...] = ()
-    spec: bytes = b""  # whatever else the view of a job needs
-    needs: bytes = b""  # keys, resources, labels and locks of the few that have any
+    spec: bytes = b""  # the encoded JobSpec
+    needs: bytes = b""  # encoded keys, resources, labels and locks, if any
     notes: bytes = b""
-    # As in `Spent`; -1: nobody said a price.
+    # The job's cost, as in `Spent`. `paid` is -1 if no price was reported.
     paid: int = -1
     wasted: int = 0
     off_peak: int = 0
@@ -77,7 +77,8 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
 
 
 class PastEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What happened to a schedule, `count` times in a row. `seq` is its place in the Raft log."""
+    """An event of a schedule that occurred `count` times in a row. `seq` encodes its position in
+    the Raft log."""
 
     seq: int
     schedule_id: str
@@ -91,7 +92,7 @@ class PastEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Query(msgspec.Struct, frozen=True):
-    """What a listing asks for; None matches everything."""
+    """The filters of a job listing. A filter that is None matches everything."""
 
     status: str | None = None
     queue: str | None = None

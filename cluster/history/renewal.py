@@ -1,8 +1,7 @@
-"""A file that cannot be read any more while its node runs: somebody has cut it, or its disk fails.
+"""Recovers from a history file that becomes unreadable at run time, by truncation or disk failure.
 
-All connections are closed, for SQLite goes by the file's name when it ends one. What is broken is
-set aside, and what the log has finished since the file was whole is lacking from then on, as if it
-had never come by here: the peers have it.
+All connections are closed first, because SQLite uses the file's name when it closes one. A broken
+file is renamed and replaced. The log entries whose rows were lost become a gap that peers fill.
 """
 
 from __future__ import annotations
@@ -18,24 +17,28 @@ from cluster.history.store import Standing, Store
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 
-TOLD = ("disk I/O error", "closed database")  # the latter by a renewal that failed
+BROKEN_FILE_ERRORS = (
+    "disk I/O error",
+    "closed database",
+)  # a failed recovery leaves the database closed
 
 log = logging.getLogger("quorate.history")
 
 
 def is_broken(error: HistoryError) -> bool:
-    """Rather than a single chunk, or a lack of space or rights, which somebody else has to end."""
+    """Whether the error concerns the whole file, as opposed to one chunk, a full disk or
+    permissions."""
     if isinstance(error, HistoryDamagedError):
         return not error.chunk_id
-    return any(told in str(error.__cause__) for told in TOLD)
+    return any(text in str(error.__cause__) for text in BROKEN_FILE_ERRORS)
 
 
 def renew(
     path: Path, readers: Sequence[Store], writer: Store, known_to: Callable[[], int], now_ms: int
 ) -> Standing:
-    """All there is of connections goes on with a file that can be read; how far that has come.
-    `known_to`: the last entry of which anything may have been written. Raises HistoryError."""
-    stores = (*readers, writer)  # whoever has a reader's lock may wait for the writer's
+    """Reopens all connections on a readable file and returns that file's progress. `known_to`
+    returns the last log entry whose rows may have been written. Raises HistoryError."""
+    stores = (*readers, writer)  # lock order: readers before the writer
     with ExitStack() as held:
         for store in stores:
             held.enter_context(store.lock)
@@ -59,6 +62,11 @@ def _note_lost(writer: Store, last: int, now_ms: int) -> None:
     standing = writer.standing()
     first = standing.complete_to + 1
     if last >= first:
-        log.error("what log entries %d to %d finished is lacking", first, last)
+        log.error(
+            "the history is missing the jobs that log entries %d to %d finished; this node "
+            "will fetch them from its peers",
+            first,
+            last,
+        )
         with transaction(writer.db):
             gaps.add(writer.db, [Gap(first, 0, last, now_ms)])

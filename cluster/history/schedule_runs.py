@@ -1,9 +1,7 @@
-"""What the history knows of schedules: which finished jobs were runs of which occurrence, and what
-happened besides (left out, paused, changed).
+"""The history's tables for schedules: finished runs, and events such as missed runs and pauses.
 
-An index beside the chunks: a row per run, so that one occurrence of a schedule is found without
-reading the bands in between, and a row per event. Jobs of no schedule cost nothing here. Events are
-named by their place in the log, so that a replay adds none twice.
+The `run` table is an index into the chunks, so finding one occurrence needs no scan. Jobs without a
+schedule cost nothing here. Events are keyed by log position, so a replay adds none twice.
 """
 
 from __future__ import annotations
@@ -15,9 +13,9 @@ import msgspec
 
 from cluster.history.record import PastEvent
 
-SEQ_BITS = 20  # events of one log entry; an entry has a few thousand commands at most
+SEQ_BITS = 20  # bits that number the events of one entry, which has a few thousand commands at most
 FORGOTTEN_AT_ONCE = 1_000
-EVENTS_HANDED_MAX = 2_000  # in one piece, unless a single entry has more
+EVENTS_HANDED_MAX = 2_000  # per transfer to a peer, unless a single entry has more
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS run (
@@ -44,8 +42,8 @@ _decode = msgspec.msgpack.Decoder(PastEvent).decode
 def write(
     db: sqlite3.Connection, runs: Sequence[tuple[int, str, int, int]], events: Iterable[PastEvent]
 ) -> None:
-    """Adds to the open transaction; `runs` as the table's columns. Of a job that ended more than
-    once the last end counts: a peer may send the others later."""
+    """Writes runs (in the table's column order) and events in the open transaction. If a job
+    finished more than once, its latest outcome wins, because a peer may send earlier ones later."""
     if runs:
         db.executemany(
             "INSERT INTO run VALUES (?, ?, ?, ?) ON CONFLICT (job_id) DO UPDATE SET"
@@ -53,9 +51,9 @@ def write(
             " finished_ms = excluded.finished_ms WHERE excluded.finished_ms >= finished_ms",
             runs,
         )
-    told = [(each.seq, each.schedule_id, each.at_ms, _encode(each)) for each in events]
-    if told:
-        db.executemany("INSERT OR IGNORE INTO schedule_event VALUES (?, ?, ?, ?)", told)
+    event_rows = [(each.seq, each.schedule_id, each.at_ms, _encode(each)) for each in events]
+    if event_rows:
+        db.executemany("INSERT OR IGNORE INTO schedule_event VALUES (?, ?, ?, ?)", event_rows)
 
 
 def run_ids(
@@ -72,13 +70,13 @@ def run_ids(
 
 
 def run_ids_between(db: sqlite3.Connection, first_id: int, last_id: int) -> list[int]:
-    """Ids of finished runs of any schedule."""
+    """Returns the ids of finished runs of any schedule in this inclusive id range."""
     sql = "SELECT json_group_array(job_id) FROM run WHERE job_id BETWEEN ? AND ?"
     return msgspec.json.decode(db.execute(sql, (first_id, last_id)).fetchone()[0], type=list[int])
 
 
 def next_schedule(db: sqlite3.Connection, after: str) -> str:
-    """The first schedule behind this name that has a finished run; "" if there is none."""
+    """Returns the first schedule id after `after` that has a finished run, or an empty string."""
     sql = "SELECT min(schedule_id) FROM run WHERE schedule_id > ?"
     return db.execute(sql, (after,)).fetchone()[0] or ""
 
@@ -86,7 +84,7 @@ def next_schedule(db: sqlite3.Connection, after: str) -> str:
 def events(
     db: sqlite3.Connection, schedule_id: str, before_seq: int, limit: int
 ) -> list[PastEvent]:
-    """Events of one schedule with smaller numbers, newest first."""
+    """Returns a schedule's events before `before_seq`, newest first."""
     found = db.execute(
         "SELECT event FROM schedule_event WHERE schedule_id = ? AND seq < ?"
         " ORDER BY seq DESC LIMIT ?",
@@ -96,15 +94,15 @@ def events(
 
 
 def index_of(event: PastEvent) -> int:
-    """The log entry that it comes from."""
+    """Returns the index of the log entry that produced the event."""
     return event.seq >> SEQ_BITS
 
 
 def events_between(
     db: sqlite3.Connection, first_index: int, last_index: int, since_ms: int
 ) -> tuple[int, list[PastEvent]]:
-    """All events of log entries from the first on, and the entry up to which that is; it is the
-    last one unless there are too many."""
+    """Returns the last entry covered and the events from `first_index` up to it. That entry is
+    `last_index` unless there are too many events."""
     sql = "SELECT event FROM schedule_event WHERE seq >= ? AND seq < ? AND at_ms >= ? ORDER BY seq"
     low, high = first_index << SEQ_BITS, (last_index + 1) << SEQ_BITS
     found = db.execute(f"{sql} LIMIT ?", (low, high, since_ms, EVENTS_HANDED_MAX + 1)).fetchall()
@@ -117,8 +115,8 @@ def events_between(
 
 
 def forget(db: sqlite3.Connection, schedules: tuple[str, str], until_ms: int) -> int:
-    """Forgets some of what happened until then to schedules from one id to another; returns how
-    many."""
+    """Deletes one batch of runs and events up to `until_ms` in the id range `schedules`; returns
+    the count."""
     found = (
         "SELECT {} FROM {} WHERE schedule_id >= ? AND schedule_id < ? AND {} <= ?"
         f" LIMIT {FORGOTTEN_AT_ONCE}"
@@ -133,7 +131,7 @@ def forget(db: sqlite3.Connection, schedules: tuple[str, str], until_ms: int) ->
 
 
 def prune_runs(db: sqlite3.Connection, finished_before_ms: int, chunks_max: int) -> None:
-    """Forgets old runs among the ids of the chunks that go next."""
+    """Deletes expired runs within the id ranges of the chunks that will be pruned next."""
     db.execute(
         "DELETE FROM run WHERE job_id IN (SELECT run.job_id FROM"
         " (SELECT first_id, last_id FROM chunk WHERE finished_ms < ?"
@@ -145,7 +143,7 @@ def prune_runs(db: sqlite3.Connection, finished_before_ms: int, chunks_max: int)
 
 
 def prune_events(db: sqlite3.Connection, before_ms: int, events_max: int) -> int:
-    """Forgets up to so many of the oldest events, if they are older than that; returns how many."""
+    """Deletes up to `events_max` of the oldest events before `before_ms`; returns the count."""
     found = db.execute(
         "DELETE FROM schedule_event WHERE at_ms < ? AND seq IN"
         " (SELECT seq FROM schedule_event ORDER BY seq LIMIT ?)",

@@ -1,7 +1,7 @@
-"""The tables of the history's file, what earlier releases lack of them, and how it is opened.
+"""The history's SQLite schema, its migrations, and the code that opens and checks the file.
 
-A file that is broken is told from one that cannot be used for another reason: the first can be set
-aside and fetched anew, the second is for the operator to decide.
+Errors distinguish a corrupt file, which the node can replace and refill from peers, from a file
+that is unusable for another reason and needs the operator.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ SCHEMA_VERSION = 3  # 2: runs and events of schedules; 3: chunks by columns
 APPLICATION_ID = 0x51754F48  # "QuOH"
 CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage shows when it is used
 
-# `complete_to`: all that log entries up to there finished is in the file, but for gaps.
-# `index_known` is `index_last`: earlier releases compare them, and a node may go back to one.
-# `pruned_ms`: what finished before may be gone. `chunk_last`: ids are never given twice, or a
-# reader's cache would take one chunk for another. `syncs`: see `_commit_will_sync`. `merged_to` and
-# `packed_to`: see `merging`. `counted_to`: see `totals`. `posted_to`: see `postings`.
+# Columns of `progress`:
+# * `complete_to`: all jobs finished up to this log entry are in the file, except for gaps.
+# * `index_known`: equals `index_last`. Earlier releases compare the two after a downgrade.
+# * `pruned_ms`: jobs that finished before this time may have been deleted.
+# * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.
+# * `syncs`: see `_commit_will_sync`.
+# * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `totals`. `posted_to`: see
+#   `postings`.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS chunk (
   id INTEGER PRIMARY KEY,
@@ -61,8 +64,8 @@ CREATE TABLE IF NOT EXISTS progress (
 );
 """
 
-# What came later and earlier releases do not mind: a node can go back to them, so the format keeps
-# its number. By the (table, column) that is missing where all of it is.
+# Migrations that earlier releases tolerate, so the schema version stays and a downgrade works. Each
+# is keyed by a (table, column) whose absence shows that it is needed.
 SYNCS = "ALTER TABLE progress ADD COLUMN syncs INTEGER NOT NULL DEFAULT 0"
 MERGED = """
 ALTER TABLE progress ADD COLUMN merged_to INTEGER NOT NULL DEFAULT 0;
@@ -83,21 +86,22 @@ FIRST_ROW = "INSERT OR IGNORE INTO progress (id, index_last, complete_to) VALUES
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """Opens the file, or makes it. HistoryDamagedError when it is broken, else HistoryError."""
+    """Opens or creates the file. Raises HistoryDamagedError if it is corrupt, and HistoryError for
+    other failures."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         _create_private(path)
         db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=30.0)
     except (OSError, sqlite3.Error) as error:
         raise HistoryError(
-            f"history {path} cannot be opened ({error}): check the folder and its rights"
+            f"history {path} cannot be opened ({error}): check the folder and its permissions"
         ) from error
     try:
         (application_id,) = db.execute("PRAGMA application_id").fetchone()
         (version,) = db.execute("PRAGMA user_version").fetchone()
         (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         if tables and application_id != APPLICATION_ID:
-            raise HistoryError(f"history {path} is the database of something else: move it away")
+            raise HistoryError(f"history {path} is another application's database: move it away")
         if version > SCHEMA_VERSION:
             raise HistoryError(
                 f"history {path} was written by a newer release (format {version}, this one knows "
@@ -111,9 +115,9 @@ def connect(path: Path) -> sqlite3.Connection:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA journal_size_limit = 67108864")
         db.execute("PRAGMA synchronous = NORMAL")
-        steps = _steps(db) if tables else []
+        steps = _needed_migrations(db) if tables else []
         if steps or not tables:
-            _make(db, steps)
+            _migrate(db, steps)
         _keep_private(path)
     except sqlite3.Error as error:
         db.close()
@@ -125,8 +129,8 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 def _keep_private(path: Path) -> None:
-    """Takes the rights of others from the file and what lies beside it, which earlier releases left
-    to the umask. What belongs to another user stays as it is: the node can do without."""
+    """Removes group and other permissions from the database and its side files, which earlier
+    releases left to the umask. Files that belong to another user are left unchanged."""
     for part in path.parent.glob(f"{path.name}*"):
         with suppress(OSError):
             if part.stat().st_mode & 0o077:
@@ -134,16 +138,16 @@ def _keep_private(path: Path) -> None:
 
 
 def _create_private(path: Path) -> None:
-    """SQLite gives the files beside a database the rights of the database. One that is there is not
-    opened: closing it again would drop the locks that this process has on it."""
+    """Creates the file with mode 0600, which SQLite copies to its side files. An existing file is
+    not opened, because closing it would drop this process's locks on it."""
     with suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
 
 
 @contextmanager
 def transaction(db: sqlite3.Connection, *, durable: bool = False) -> Iterator[None]:
-    """All of what is done within, or nothing of it. With `durable`, this and all that was committed
-    before is on disk at the end."""
+    """Runs the block in a write transaction. With `durable`, the commit also syncs this and all
+    earlier transactions to disk."""
     if durable:
         db.execute("PRAGMA synchronous = FULL")
     try:
@@ -162,8 +166,8 @@ def transaction(db: sqlite3.Connection, *, durable: bool = False) -> Iterator[No
 
 
 def _commit_will_sync(db: sqlite3.Connection) -> None:
-    """SQLite syncs what a commit writes, and a transaction that leaves every byte as it was writes
-    no page: its commit returns at once, whatever `synchronous` says. So a byte is changed."""
+    """Changes a counter to force a sync. SQLite does not sync a commit that changes no page,
+    regardless of `synchronous`."""
     db.execute("UPDATE progress SET syncs = syncs + 1")
 
 
@@ -185,7 +189,7 @@ def check(db: sqlite3.Connection, path: Path) -> None:
 
 
 def set_aside(path: Path, now_ms: int) -> Path:
-    """Gives a damaged file another name, so that a new one can take its place."""
+    """Renames a damaged file and its side files, so that a new file can take its place."""
     aside = path.with_name(f"{path.name}.damaged-{now_ms}")
     try:
         for suffix in ("-wal", "-shm", ""):
@@ -198,15 +202,15 @@ def set_aside(path: Path, now_ms: int) -> Path:
 
 
 def failure(path: Path, verb: str, error: Exception) -> HistoryError:
-    """What an error of SQLite or of a chunk's content means, with the fix."""
+    """Wraps a SQLite or decoding error in a HistoryError that says how to fix it."""
     kind = HistoryDamagedError if is_damage(error) else HistoryError
     return kind(f"history {path} cannot be {verb} ({error}): {_fix(error)}")
 
 
 def is_damage(error: Exception) -> bool:
-    """Not the disk's rights or room, not another process: the content is wrong."""
+    """Whether the error means corrupt content, as opposed to permissions, disk space or locking."""
     if isinstance(error, sqlite3.Error):
-        return type(error) is sqlite3.DatabaseError  # its subclasses mean something else each
+        return type(error) is sqlite3.DatabaseError  # its subclasses do not mean corruption
     return True
 
 
@@ -215,14 +219,15 @@ def _columns(db: sqlite3.Connection, table: str) -> set[str]:
 
 
 def _is_too_old(db: sqlite3.Connection, version: int) -> bool:
-    """Also if a later release has written since: chunks without a place in the log stay so."""
+    """Whether the file predates feature level 4. Old chunks without a log index make it too old
+    even if a later release has written to it since."""
     if version < SCHEMA_VERSION or "sum" not in _columns(db, "chunk"):
         return True
     return db.execute("SELECT 1 FROM chunk WHERE last_index IS NULL LIMIT 1").fetchone() is not None
 
 
-def _steps(db: sqlite3.Connection) -> list[str]:
-    """What a file of an earlier release lacks."""
+def _needed_migrations(db: sqlite3.Connection) -> list[str]:
+    """Returns the migrations that the file needs."""
     return [
         addition
         for (table, column), addition in ADDITIONS.items()
@@ -230,8 +235,8 @@ def _steps(db: sqlite3.Connection) -> list[str]:
     ]
 
 
-def _make(db: sqlite3.Connection, steps: list[str]) -> None:
-    """Makes what is missing, all or nothing."""
+def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
+    """Applies the migrations and creates missing tables in one transaction."""
     db.executescript(
         f"BEGIN IMMEDIATE; {';'.join([*steps, ''])} {SCHEMA} {gaps.SCHEMA} {schedule_runs.SCHEMA}"
         f"{totals.SCHEMA} {signatures.SCHEMA} {noted.SCHEMA} {functions.SCHEMA}{crews.SCHEMA}"
@@ -246,7 +251,7 @@ def _fix(error: Exception) -> str:
     if "full" in text or "disk I/O" in text:
         return "free space on its disk or check the disk"
     if "locked" in text or "busy" in text:
-        return "another process uses it, end that one"
+        return "another process is using the file; stop that process"
     if isinstance(error, sqlite3.OperationalError):
-        return "check the folder, its rights and its disk"
-    return "it is damaged; a node that starts without it asks its peers for what was in it"
+        return "check the folder, its permissions and its disk"
+    return "it is damaged; a node that starts without the file fetches the history from its peers"

@@ -1,18 +1,16 @@
-"""Finished jobs in SQLite, many to a row: what ended together and has neighbouring ids is a chunk.
+"""`Store`, a SQLite connection that reads and writes finished jobs in chunks (many jobs per row).
 
-Why not a row per job: sqlite3 lets go of the interpreter lock at every step, so next to a busy
-event loop a thread that inserts rows one by one waits for the lock as often (measured: 2,500
-rows/s, against 100,000 in chunks). What is in a chunk and why it is small: `chunk`, `columns`.
+sqlite3 releases the GIL at every step, so next to a busy event loop one row per job is slow
+(measured: 2,500 jobs/s, against 100,000 in chunks). See `chunk` and `columns` for the encoding.
 
-A chunk holds ids of one band only (4096 neighbouring ids), so a lookup reads the chunks of one
-band: few when the load is high, many but tiny when it is low. What chunks contain is summed up
-beside them (statuses, queues, names, tags), so that a filtered listing skips most of them unread.
-A job that finished twice (a dead one, retried) has two rows; readers take the one with the higher
-Raft index.
+A chunk holds ids of one band (4096 consecutive ids), so a lookup reads only that band's chunks: a
+few under high load, many tiny ones under low load. Each chunk has a summary of its statuses,
+queues, names and tags, so a filtered listing skips most chunks. A job that finished twice, such as
+a retried dead letter, has two rows; readers take the one with the higher Raft index.
 
-A `Store` is a connection and belongs to one thread, but for the one that writes. Whoever uses it
-holds its `lock`. There is one only, for SQLite before 3.51.3 can damage a file when two
-connections write or checkpoint at the same time. Knows nothing of buffers, loops or retention.
+Each reading `Store` belongs to one thread. Threads share a single writing `Store`, because SQLite
+before 3.51.3 can corrupt a file when two connections write or checkpoint at once. Callers must hold
+a store's `lock`. Buffering and retention are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -48,18 +46,19 @@ from cluster.machine.durable.records import Function
 from cluster.machine.queues import SomeQueues
 
 CACHE_BYTES = 32 << 20
-# A listing looks at no more in one go, so that others get their turn.
+# Limits for one slice of a listing, so that other searches get a turn.
 CHUNKS_PER_PAGE = 8192
 PAGE_SECONDS = 0.05
-QUEUES_MAX = 20  # of more, each chunk is read that has anything else that is wanted
+QUEUES_MAX = 20  # with more queues in a filter, chunks are not skipped by queue
 SIGNED = "chunk LEFT JOIN signature ON signature.id = chunk.id"
 
 log = logging.getLogger("quorate.history")
 
 
 class Standing(NamedTuple):
-    """How far the file has come. `index_last`: of any row; `complete_to`: all that entries up to
-    there finished is in the file but for `gaps`; `pruned_ms`: what finished before may be gone."""
+    """The file's progress. `index_last` is the highest log index written. All jobs finished up to
+    entry `complete_to` are present, except for `gaps`. Jobs that finished before `pruned_ms` may
+    have been deleted."""
 
     index_last: int
     complete_to: int
@@ -67,9 +66,9 @@ class Standing(NamedTuple):
     gaps: list[Gap]
 
 
-class _Wanted(NamedTuple):
-    """What a search looks for: whether a chunk may have it, in SQL with its arguments; the same as
-    terms of the index; and up to which chunk there is none."""
+class _SearchPlan(NamedTuple):
+    """A compiled search: a SQL condition for candidate chunks with its arguments, the terms for the
+    inverted index, and the chunk id up to which no chunk can match."""
 
     fits: str
     arguments: list[Any]
@@ -78,7 +77,8 @@ class _Wanted(NamedTuple):
 
 
 class Store:
-    """One connection. Every method may raise HistoryError."""
+    """One connection to the history file, with a chunk cache. Every method may raise
+    HistoryError."""
 
     def __init__(self, path: Path, cache_bytes: int = CACHE_BYTES) -> None:
         self._path = path
@@ -89,8 +89,8 @@ class Store:
 
     @classmethod
     def repaired(cls, path: Path, now_ms: int) -> Self:
-        """The file, or a new one in place of a broken one: the log and the peers have what was in
-        it, and what nobody has shows as lacking."""
+        """Opens the file, replacing it with an empty one if it is corrupt. The log and the peers
+        restore the content, and anything that they cannot restore remains a gap."""
         try:
             store = cls(path)
             try:
@@ -106,13 +106,13 @@ class Store:
 
     @property
     def db(self) -> sqlite3.Connection:
-        """For what else is done on this connection, by the same thread."""
+        """The underlying connection, for other queries from the same thread."""
         return self._db
 
     @contextmanager
     def moment(self) -> Iterator[None]:
-        """All that is read within is of one moment: a chunk that was found is there to be read,
-        though it is pruned or merged meanwhile."""
+        """Runs the block in a read transaction, so a chunk that a query found stays readable even
+        if it is pruned or merged meanwhile."""
         if self._db.in_transaction:
             yield
             return
@@ -148,7 +148,7 @@ class Store:
         new_gaps: Sequence[Gap] = (),
         also: Iterable[Callable[[sqlite3.Connection], None]] = (),
     ) -> None:
-        """Adds jobs in one transaction, and how far the file has come with them.
+        """Writes jobs and the file's new progress in one transaction.
 
         With `durable`, this and all earlier transactions are on disk when it returns.
         """
@@ -170,7 +170,8 @@ class Store:
             raise failure(self._path, "written", error) from error
 
     def without_known(self, ended: Ended) -> Ended:
-        """Leaves out jobs that the file holds already, as they ended here or later."""
+        """Returns the batch without jobs that the file already holds at the same or a later
+        index."""
         fresh: list[int] = []
         indexes = ended.indexes()
         for start, stop in _bands(ended.ids):
@@ -200,10 +201,10 @@ class Store:
     def page(
         self, query: Query, before_id: int, limit: int
     ) -> tuple[list[FinishedJob], int | None]:
-        """Up to `limit` rows with smaller ids, newest first, and where to go on; None at the end.
+        """Returns up to `limit` rows with ids below `before_id`, newest first, and the next
+        `before_id` (None at the end).
 
-        Looks at a bounded number of chunks and stops between two bands when its time is up, so
-        there may be fewer rows, or none, before the end.
+        The search is limited in chunks and time, so a page before the end may be short or empty.
         """
         found: list[FinishedJob] = []
         end_s = time.monotonic() + PAGE_SECONDS
@@ -225,17 +226,17 @@ class Store:
                     return found, band << BAND_BITS
         return found, (bottom << BAND_BITS if bottom else None)
 
-    def _wanted(self, query: Query) -> _Wanted:
+    def _wanted(self, query: Query) -> _SearchPlan:
         fits, arguments = _condition(query)
         none_to = 0
         if query.queue is not None and query.name is not None:
             none_to = totals.none_to(self._db, query.queue, query.name)
             fits += f" AND chunk.id > {none_to}"
-        return _Wanted(fits, arguments, postings.wanted(query), none_to)
+        return _SearchPlan(fits, arguments, postings.wanted(query), none_to)
 
-    def _bands(self, wanted: _Wanted, top: int) -> tuple[int, Generator[int]]:
-        """Where rows may match, from the band `top` on, the highest first; and down to which band
-        that is, 0: to the last."""
+    def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
+        """Returns the lowest band covered (0 if all are), and the bands from `top` downwards that
+        may have matching rows."""
         ((posted_to, beyond),) = self._read(
             "SELECT posted_to, (SELECT id FROM chunk WHERE id > posted_to LIMIT 1 OFFSET ?)"
             " FROM progress",
@@ -250,24 +251,25 @@ class Store:
                 f" AND {wanted.fits} ORDER BY +band DESC",
                 (posted_to, top, *wanted.arguments),
             )
-            return 0, _each_once(posted, others)
+            return 0, _merge_bands(posted, others)
         below = self._read(
             "SELECT band FROM chunk WHERE band <= ? ORDER BY band DESC LIMIT 1 OFFSET ?",
             (top, CHUNKS_PER_PAGE),
         )
         bottom = below[0][0] if below else 0
-        # Read as far as somebody looks: what is rare lies thousands of chunks apart.
+        # Iterate lazily, because rare matches can be thousands of chunks apart.
         bands = self._db.execute(
             f"SELECT DISTINCT band FROM {SIGNED} WHERE band BETWEEN ? AND ? AND {wanted.fits}"
             " ORDER BY band DESC",
             (bottom, top, *wanted.arguments),
         )
-        return bottom, _each_once((), bands)
+        return bottom, _merge_bands((), bands)
 
     def runs(
         self, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
     ) -> list[FinishedJob]:
-        """Finished jobs of a schedule (of one occurrence) with smaller ids, newest first."""
+        """Returns a schedule's finished jobs below `before_id`, newest first, optionally only for
+        one occurrence."""
         try:
             ids = schedule_runs.run_ids(self._db, schedule_id, nominal_ms, before_id, limit)
         except sqlite3.Error as error:
@@ -276,14 +278,14 @@ class Store:
         return [row for row in found if row is not None]
 
     def events(self, schedule_id: str, before_seq: int, limit: int) -> list[PastEvent]:
-        """What happened to a schedule, newest first."""
+        """Returns a schedule's events before `before_seq`, newest first."""
         try:
             return schedule_runs.events(self._db, schedule_id, before_seq, limit)
         except (sqlite3.Error, msgspec.MsgspecError) as error:
             raise failure(self._path, "read", error) from error
 
     def function(self, job_id: int) -> Function | None:
-        """What a job had saved of its steps."""
+        """Returns the step journal of a finished durable function, if it is stored."""
         try:
             return functions.read(self._db, job_id)
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
@@ -299,8 +301,9 @@ class Store:
     def prune(
         self, finished_before_ms: int, chunks_max: int, functions_before_ms: int = 0
     ) -> tuple[int, int]:
-        """Removes up to `chunks_max` chunks whose jobs all finished earlier, and as many events of
-        schedules that are older, and functions; returns how many chunks and others."""
+        """Deletes up to `chunks_max` chunks whose jobs all finished before the cutoff, and as
+        many expired schedule events and step journals. Returns the number of chunks and of other
+        rows."""
         try:
             with self.lock, transaction(self._db):
                 totals.prune(self._db, finished_before_ms)
@@ -326,20 +329,20 @@ class Store:
         return self._chunks.size_bytes
 
     def forget(self) -> None:
-        """Chunks that were read within a transaction which failed are none."""
+        """Clears the chunk cache, which may hold chunks of a transaction that was rolled back."""
         self._chunks.clear()
 
     def close(self) -> None:
         self._db.close()
 
     def open_again(self) -> None:
-        """After `close`, whatever file is there now."""
+        """Reconnects after `close`, to the file that is now at the path."""
         self._chunks.clear()
         self.fresh.clear()
         self._db = connect(self._path)
 
     def _readable(self, band: int) -> Iterator[Chunk]:
-        """Without damaged chunks: whoever asks for what is in them finds that out."""
+        """Yields the chunks of a band, skipping damaged ones. A later lookup reports the damage."""
         for (chunk_id,) in self._read("SELECT id FROM chunk WHERE band = ?", (band,)):
             with contextlib.suppress(HistoryDamagedError):
                 yield self.chunk(chunk_id)
@@ -351,7 +354,7 @@ class Store:
             raise failure(self._path, "decoded", error) from error
 
     def chunk(self, chunk_id: int) -> Chunk:
-        """A chunk's rows; none if it was pruned meanwhile."""
+        """Returns a decoded chunk, or an empty one if it was pruned meanwhile."""
         cached = self._chunks.get(chunk_id)
         if cached is not None:
             return cached
@@ -361,7 +364,7 @@ class Store:
         form, blob, expected = blobs[0]
         try:
             if zlib.crc32(blob) != expected:
-                raise ValueError(f"chunk {chunk_id} has another checksum")
+                raise ValueError(f"chunk {chunk_id} has a wrong checksum")
             rows = Chunk.decode(form, blob)
         except (zlib.error, msgspec.MsgspecError, ValueError) as error:
             damage = failure(self._path, "decoded", error)
@@ -379,7 +382,7 @@ class Store:
 
 
 def _bands(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Cuts sorted ids where a band ends."""
+    """Splits sorted ids at band boundaries, yielding (start, stop) positions."""
     start = 0
     while start < len(ids):
         band_end_id = ((ids[start] >> BAND_BITS) + 1) << BAND_BITS
@@ -388,8 +391,8 @@ def _bands(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
         start = stop
 
 
-def _each_once(posted: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[int]:
-    """All bands in their order, the highest first."""
+def _merge_bands(posted: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[int]:
+    """Merges two descending sequences of bands and drops duplicates."""
     last = -1
     for band in heapq.merge(posted, (band for (band,) in rows), reverse=True):
         if band != last:
@@ -398,7 +401,7 @@ def _each_once(posted: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[i
 
 
 def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
-    """Where a job's last row is."""
+    """Returns the chunk and position of a job's latest row."""
     latest: tuple[Chunk, int] | None = None
     index = -1
     for rows in chunks:
@@ -409,8 +412,8 @@ def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
 
 
 def _condition(query: Query) -> tuple[str, list[Any]]:
-    """Whether rows of a chunk may match, in SQL, with its arguments."""
-    said = signatures.wanted(query)
+    """Returns a SQL condition, with its arguments, for chunks that may have matching rows."""
+    signature_terms = signatures.wanted(query)
     labels, arguments = ["1"], list[Any]()
     if query.status is not None:
         labels.append("statuses & ? != 0")
@@ -419,8 +422,11 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
         if value is not None:
             labels.append("(labels IS NULL OR instr(labels, ?) > 0)")
             arguments.append(f"\n{kind}={value}\n")
-    signed = " AND ".join(["1", *["instr(said, ?) > 0"] * len(said)])
-    fits, arguments = f"iif(said IS NULL, {' AND '.join(labels)}, {signed})", arguments + said
+    signed = " AND ".join(["1", *["instr(said, ?) > 0"] * len(signature_terms)])
+    fits, arguments = (
+        f"iif(said IS NULL, {' AND '.join(labels)}, {signed})",
+        arguments + signature_terms,
+    )
     if query.notes is not None:
         has_them, terms = noted.condition(query.notes)
         fits, arguments = f"({has_them} AND {fits})", [*terms, *arguments]
@@ -431,6 +437,7 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
 
 
 def _labels_of(queues: SomeQueues) -> list[str]:
-    """One of them is in the labels of a chunk that has a job of these queues."""
+    """Returns label substrings, of which every chunk with a job in these queues has at least
+    one."""
     named = [f"\nq={queue}\n" for queue in sorted(queues.names)]
     return named + [f"\nq={beginning}" for beginning in queues.beginnings]

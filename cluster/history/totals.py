@@ -1,8 +1,8 @@
-"""Sums of finished jobs by hour and by day, so that no question about a month reads its jobs.
+"""Hourly and daily aggregates of finished jobs, so that reports need not read individual jobs.
 
-They are made from chunks that are written already, by the thread that merges them: nobody who ends
-a job, or writes it, does anything for them. The file notes which chunks are counted, in the same
-transaction, so a crash counts none twice.
+The maintenance thread computes them from chunks that are already written, so they add no cost to
+finishing or writing a job. The file records which chunks are counted in the same transaction, so a
+crash never counts a chunk twice.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from cluster.machine.workers.rates import PAID_MAX, Spent
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49
-# Each run of a workflow has its own, and so have the jobs that a function has called.
+# Tags that are not aggregated, because each workflow run and each calling function has its own.
 OWN_TAGS = ("workflow:", "\x1eby=job ")
 READ_CHUNKS = 16  # in one step
-BOOKED_CHUNKS = 64  # at once: what is known of an hour and a day is read and written each time
-SAMPLES = 64  # of the durations of like jobs in a chunk
-STEPS = 4  # of a doubling: durations are known to 9 %
-COUNT_BITS = 40  # of each step in a spread
+BOOKED_CHUNKS = 64  # chunks per write; each write rewrites the affected hour and day
+SAMPLES = 64  # durations sampled per group of similar jobs
+STEPS = 4  # histogram buckets per doubling, which gives durations to within 9 %
+COUNT_BITS = 40  # bits per histogram bucket in `spread`
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS total (
@@ -54,10 +54,13 @@ ADDITION = "ALTER TABLE progress ADD COLUMN counted_to INTEGER NOT NULL DEFAULT 
 
 
 class Total(msgspec.Struct, array_like=True, gc=False):
-    """`ran` of the jobs ran, for `busy_ms` together, after `waited_ms` together. `spread` has how
-    many took about so long: a number of COUNT_BITS for each step, all of them one large number, so
-    that two spreads are added at once. `spent` is what `priced` of them have paid, if any;
-    of some it is known what they have used."""
+    """Aggregates for a group of finished jobs.
+
+    `ran` of the `jobs` started. In total they ran for `busy_ms` and waited for `waited_ms`.
+    `spread` is a histogram of run times, packed into one integer with COUNT_BITS per bucket so that
+    one addition merges two histograms. `spent` is the cost of the `priced` jobs. CPU and memory
+    cover only the jobs that reported them.
+    """
 
     jobs: int = 0
     ran: int = 0
@@ -69,8 +72,9 @@ class Total(msgspec.Struct, array_like=True, gc=False):
     spent: Spent | None = None
     cpu_us: int = 0
     memory_bytes: int = 0  # the most of any attempt
-    tries: Tries | None = None  # None: no job was tried again
-    due: dict[int, int] | None = None  # how many were first due in which step; of tasks by hour
+    tries: Tries | None = None  # None if no job was retried
+    # jobs by the 10-minute bucket in which they first became due; hourly task totals only
+    due: dict[int, int] | None = None
 
     def add(self, other: Total) -> None:
         self.jobs += other.jobs
@@ -94,11 +98,11 @@ class Total(msgspec.Struct, array_like=True, gc=False):
                 mine[step] = mine.get(step, 0) + jobs
 
     def quantile_ms(self, part: float) -> float | None:
-        """So long, at most, took this part of those that ran."""
+        """Returns the run time at quantile `part`, or None if no job ran."""
         return next(iter(self.quantiles_ms([part])), None)
 
     def quantiles_ms(self, parts: Sequence[float]) -> list[float]:
-        """The same for several parts; nothing if none ran."""
+        """Returns the run time at each quantile, or an empty list if no job ran."""
         spread, size = self.spread, COUNT_BITS // 8
         starts = range(0, len(spread), size)
         reached = [*accumulate(int.from_bytes(spread[at : at + size], "little") for at in starts)]
@@ -111,15 +115,16 @@ def _bytes_of(number: int) -> bytes:
 
 
 def spread_of(durations_ms: Sequence[int]) -> bytes:
-    """Of many, what a sample of them says."""
+    """Returns the packed histogram of these durations, estimated from a sample if there are
+    many."""
     every = len(durations_ms) // SAMPLES + 1
     counted = Counter(map(step_of, durations_ms[::every]))
     return _bytes_of(sum(n * every << step * COUNT_BITS for step, n in counted.items()))
 
 
 class Key(NamedTuple):
-    """`kind` is task or tag; of the queues of a tag only what those of a tenant begin with is kept,
-    as `red.`. An empty name: all that had no place, also by tenant."""
+    """The key of an aggregate. `kind` is "task" or "tag". For a tag, `queue` is only the tenant
+    prefix, such as `red.`. An empty `name` marks the overflow key for names beyond the limit."""
 
     kind: str
     queue: str
@@ -129,7 +134,8 @@ class Key(NamedTuple):
 
 Sums = dict[tuple[int, Key], Total]  # by the hour in which they ended
 Signed = list[tuple[int, bytes]]  # chunks with their signatures
-Like = dict[tuple[int, str, str, str], Sequence[int]]  # places of like jobs
+# row positions by (hour, queue, name, status)
+Groups = dict[tuple[int, str, str, str], Sequence[int]]
 
 _encode = msgspec.msgpack.encode
 _decode = msgspec.msgpack.Decoder(Total).decode
@@ -142,7 +148,7 @@ def step_of(duration_ms: int) -> int:
 
 
 def count(rows: Summed, sums: Sums) -> None:
-    """Adds what is in chunks. Like jobs cost little more than one, so many are counted together."""
+    """Adds the rows to `sums`, grouped by hour, queue, task and status, and also by tag."""
     ended_ms = rows.column("finished_ms")
     if not ended_ms:
         return
@@ -150,15 +156,15 @@ def count(rows: Summed, sums: Sums) -> None:
     first = min(ended_ms) // HOUR_MS
     if first == max(ended_ms) // HOUR_MS and all(len(set(column)) == 1 for column in columns):
         queue, name, status = (column[0] for column in columns)
-        like: Like = {(first, queue, name, status): range(len(ended_ms))}
+        groups: Groups = {(first, queue, name, status): range(len(ended_ms))}
     else:
-        like = _sorted(ended_ms, columns)
+        groups = _grouped(ended_ms, columns)
     if rows.has("repeats"):
         repeats = rows.column("repeats")
-        like = {key: [at for at in some if not repeats[at]] for key, some in like.items()}
-        like = {key: some for key, some in like.items() if some}
+        groups = {key: [at for at in some if not repeats[at]] for key, some in groups.items()}
+        groups = {key: some for key, some in groups.items() if some}
     tags = rows.column("tags") if rows.has("tags") else ()
-    for (hour, queue, name, status), positions in like.items():
+    for (hour, queue, name, status), positions in groups.items():
         total = _total(rows, ended_ms, positions)
         _add(sums, hour, Key("task", queue, name, status), total)
         if not tags:
@@ -174,12 +180,12 @@ def count(rows: Summed, sums: Sums) -> None:
             _add(sums, hour, Key("tag", tenant, tag, status), part)
 
 
-def _sorted(ended_ms: Sequence[int], columns: Sequence[Sequence[str]]) -> Like:
-    like: dict[tuple[int, str, str, str], list[int]] = defaultdict(list)
+def _grouped(ended_ms: Sequence[int], columns: Sequence[Sequence[str]]) -> Groups:
+    groups: dict[tuple[int, str, str, str], list[int]] = defaultdict(list)
     for position, (at_ms, *kind) in enumerate(zip(ended_ms, *columns, strict=True)):
         queue, name, status = kind
-        like[at_ms // HOUR_MS, queue, name, status].append(position)
-    return {**like}
+        groups[at_ms // HOUR_MS, queue, name, status].append(position)
+    return {**groups}
 
 
 def _add(sums: Sums, hour: int, key: Key, total: Total) -> None:
@@ -217,7 +223,7 @@ def _total(rows: Summed, ended_ms: Sequence[int], positions: Sequence[int]) -> T
 
 
 def _spent(rows: Summed, positions: Sequence[int]) -> tuple[int, Spent | None]:
-    """How many of them have paid, and what."""
+    """Returns how many of these jobs have a price, and their total cost."""
     paid = rows.column("paid")
     those = [each for each in positions if paid[each] >= 0]
     if not those:
@@ -228,7 +234,7 @@ def _spent(rows: Summed, positions: Sequence[int]) -> tuple[int, Spent | None]:
 
 
 def _between(from_ms: Sequence[int], to_ms: Sequence[int]) -> list[int]:
-    """Clocks may have been set back in between."""
+    """Returns pairwise durations, clamped to 0 because the clock may have been set back."""
     found = list(map(sub, to_ms, from_ms))
     return [max(each, 0) for each in found] if min(found, default=0) < 0 else found
 
@@ -242,15 +248,15 @@ class Totals:
         read: Callable[[int], Chunk],
         read_fresh: Callable[[int], Chunk | None] = lambda chunk_id: None,
     ) -> None:
-        """`db` is only read; `read` gives a chunk, `read_fresh` what sums need of one, if it is at
-        hand."""
+        """`db` is only read. `read` loads a chunk. `read_fresh` returns the aggregated columns of a
+        recently written chunk, if they are still in memory."""
         self._db = db
         self._read = read
         self._read_fresh = read_fresh
 
     def steps(self) -> Iterator[tuple[int, int, Sums, Signed] | None]:
-        """A few chunks in each; now and then what is to be booked: from where to where the chunks
-        are, and what is in them."""
+        """Counts a few chunks per step. Yields None, or a batch to store: the chunk id range, its
+        sums and its signatures."""
         (start,) = self._db.execute("SELECT counted_to FROM progress").fetchone()
         sums: Sums = {}
         signed: Signed = []
@@ -259,10 +265,14 @@ class Totals:
             read: list[Chunk] = []
             for chunk_id, is_counted in found:
                 if not is_counted:
-                    with suppress(HistoryDamagedError):  # whoever asks for a job of it tells
+                    with suppress(HistoryDamagedError):  # a later lookup reports the damage
                         rows = self._read_fresh(chunk_id) or self._read(chunk_id)
                         read.append(rows)
-                        signed += ((chunk_id, said) for said in (signature_of(rows),) if said)
+                        signed += (
+                            (chunk_id, signature)
+                            for signature in (signature_of(rows),)
+                            if signature
+                        )
             count(Summed(read, self._earlier_ends), sums)
             last, count_of = found[-1][0], count_of + len(found)
             if count_of < BOOKED_CHUNKS:
@@ -274,7 +284,8 @@ class Totals:
             yield start, last, sums, signed
 
     def _earlier_ends(self, ends: Ends) -> dict[tuple[int, int], int]:
-        """When jobs had ended before the log entry that ended them again."""
+        """Returns the previous finish time for each (job id, log index) of a job that finished
+        again."""
         found: dict[tuple[int, int], int] = {}
         for band, group in groupby(sorted(ends), key=lambda end: end[0] >> BAND_BITS):
             wanted = [*group]
@@ -308,7 +319,7 @@ def signature_of(rows: Chunk) -> bytes | None:
 
 
 def prune(db: sqlite3.Connection, before_ms: int) -> None:
-    """Within a transaction: days go with their jobs."""
+    """Deletes the daily totals that end by `before_ms`, in the open transaction."""
     db.execute(
         "DELETE FROM total WHERE span_ms = ? AND start_ms + span_ms <= ?", (DAY_MS, before_ms)
     )
@@ -323,7 +334,7 @@ def is_counted(db: sqlite3.Connection, chunk_id: int) -> bool:
 
 
 def uncounted_ms(db: sqlite3.Connection) -> int:
-    """When the first of the jobs ended that no sum has yet; 0: there are none."""
+    """Returns the earliest `finished_ms` of the chunks not yet counted, or 0 if there are none."""
     (ended_ms,) = db.execute(
         "SELECT min(finished_ms) FROM chunk WHERE id > (SELECT counted_to FROM progress)"
         " AND id NOT IN (SELECT id FROM counted)"
@@ -332,8 +343,8 @@ def uncounted_ms(db: sqlite3.Connection) -> int:
 
 
 def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> None:
-    """Within a transaction: steps that were over by then, of queues from one name to another. Later
-    ones tell that there are chunks to search."""
+    """Deletes, in the open transaction, the buckets of the queue name range `queues` that ended by
+    `until_ms`. Later buckets stay, because `none_to` relies on them."""
     db.execute(
         "DELETE FROM total WHERE queue >= ? AND queue < ? AND start_ms + span_ms <= ?",
         (*queues, until_ms),
@@ -341,8 +352,8 @@ def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> No
 
 
 def none_to(db: sqlite3.Connection, queue: str, name: str) -> int:
-    """The last of the chunks, from the first one on, that have no job of this queue and name as far
-    as the sums tell: most tasks have one queue, and who asks for another would search them all."""
+    """Returns the chunk id up to which the totals prove that no job has this queue and task, or 0.
+    Most tasks use one queue, and a search for another would otherwise scan every chunk."""
     (counted_to,) = db.execute(
         "SELECT counted_to FROM progress WHERE NOT EXISTS (SELECT 1 FROM total"
         " WHERE span_ms = ? AND kind = 'task' AND ((queue = ? AND name = ?) OR name = ''))",
@@ -352,7 +363,7 @@ def none_to(db: sqlite3.Connection, queue: str, name: str) -> int:
 
 
 class Stored(NamedTuple):
-    """All sums of a step, as they are in the file."""
+    """All totals of one time bucket, still encoded."""
 
     start_ms: int
     sums_count: int
@@ -360,15 +371,15 @@ class Stored(NamedTuple):
     numbers: bytes
 
     def sums(self) -> Iterator[tuple[tuple[str, str, str], Total]]:
-        """By queue, name and status. They lie end to end, as in an array of MessagePack but for its
-        head."""
+        """Decodes the totals with their (queue, name, status). They are stored back to back, so
+        adding a header makes them a MessagePack array."""
         head = b"\xdd" + self.sums_count.to_bytes(4, "big")
         return zip(_decode_names(self.names), _decode_all(head + self.numbers), strict=True)
 
 
 def stored(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> list[Stored]:
-    """What ended since then, to the step. SQLite gives a row for each step, not for each sum: with
-    every row it lets go of the interpreter lock, and gets it back late beside a busy loop."""
+    """Returns the buckets that overlap the time since `since_ms`. The query returns one row per
+    bucket, because sqlite3 releases the GIL for each row and is slow to regain it."""
     steps = db.execute(
         "SELECT start_ms, count(*), json_group_array(json_array(queue, name, status)),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total"
@@ -379,12 +390,12 @@ def stored(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> li
 
 
 def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict[Key, Total]:
-    """The same, of all steps together."""
+    """Returns the totals since `since_ms`, added up over all buckets."""
     return summed(chain.from_iterable(s.sums() for s in stored(db, span_ms, since_ms, kind)), kind)
 
 
 def summed(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
-    """Of what `Stored.sums` gives."""
+    """Adds up the output of `Stored.sums` by key."""
     sums: dict[tuple[str, str, str], list[int]] = {}
     spent: dict[tuple[str, str, str], list[int]] = {}
     for (queue, name, status), each in parts:
@@ -424,5 +435,6 @@ def summed(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> di
 def _total_of(
     jobs: int, ran: int, busy_ms: int, waited_ms: int, longest_ms: int, spread: int
 ) -> Total:
-    # What was undone may be known here before its end, which a peer still has.
+    # The count can be negative if this node has an undo but has not yet fetched the outcome that it
+    # reverses.
     return Total(max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread))

@@ -1,5 +1,5 @@
-"""When jobs came, how often they were tried again before they ended, and how long they waited for
-that."""
+"""Aggregates for retries and arrivals: how often jobs were retried and when they first became
+due."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import msgspec
 
 from cluster.history.chunks.summed import Summed
 
-FAILED = ("failed", "timeout")  # attempts that ended so are failures of their job
+FAILED = ("failed", "timeout")  # outcomes that count towards a job's failures
 DUE_STEP_MS = 600_000
 DUE_STEPS_MAX = 300  # the newest: two days
 
 
 class Tries(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Of `jobs` that were tried again. They had `attempts` before the last one, which took
-    `busy_ms`. `pauses_ms`: from the end of the last but one until the job was due again."""
+    """Retry totals for `jobs` retried jobs. `attempts` counts their attempts before the last one,
+    and `busy_ms` is the run time of those. `pauses_ms` adds up each job's last backoff."""
 
     jobs: int = 0
     attempts: int = 0
@@ -30,13 +30,13 @@ class Tries(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def tries_of(rows: Summed, positions: Sequence[int]) -> Tries | None:
-    """None if each was tried once at most. What was tried before a job ended and came back is in
-    the sums already."""
+    """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
+    before a job was revived, which were counted with its earlier outcome."""
     attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
     since_ms = _came_back_ms(rows, positions)
     jobs = tries = busy_ms = pauses_ms = 0
     for each in positions:
-        # A `PastAttempt` as it is stored; of a job that failed the last one is there, too.
+        # Each tuple is a stored `PastAttempt`. A failed job's list includes its last attempt.
         before = [
             (started, ended)
             for number, _, started, ended, *_ in attempts[each]
@@ -52,8 +52,9 @@ def tries_of(rows: Summed, positions: Sequence[int]) -> Tries | None:
 
 
 def _came_back_ms(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
-    """When those had ended before that came back since. Their failures began anew, so they have
-    more failed attempts than failures; a function that began again has, too."""
+    """Returns the previous finish time of each revived job, by position. Reviving resets
+    `failures`, so such a job has more failed attempts than failures, as does a restarted
+    function."""
     attempts, failures = rows.column("attempts"), rows.column("failures")
     some = [
         each
@@ -69,9 +70,9 @@ def _came_back_ms(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
 
 
 def first_due(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
-    """How many of them were due in which step since the epoch, before their first attempt."""
+    """Counts these jobs by the DUE_STEP_MS bucket in which they first became due."""
     due_ms, times = rows.column("run_at_ms"), [rows.times[each] for each in positions]
-    if rows.has("attempts"):  # those are due anew: when they were first is not written down
+    if rows.has("attempts"):  # a retry overwrites the due time, so use the creation time
         attempts, created_ms = rows.column("attempts"), rows.column("created_ms")
         first_ms = [created_ms[each] if attempts[each] else due_ms[each] for each in positions]
     else:

@@ -1,8 +1,7 @@
-"""What a history needs besides being written: jobs go that are old or of a deleted tenant, and
-small chunks are merged.
+"""Background maintenance of the history: prunes old jobs, erases tenants and merges small chunks.
 
-In a thread of its own, in steps of some milliseconds with a rest behind each, so that neither the
-event loop nor the thread that writes waits for long.
+The work runs in its own thread, in steps of a few milliseconds with a pause after each, so that it
+never delays the event loop or the writer for long.
 """
 
 from __future__ import annotations
@@ -23,21 +22,21 @@ from cluster.history.record import HistoryError
 from cluster.history.schema import failure
 from cluster.history.store import Store
 
-IDLE_SECONDS = 20.0  # between two looks whether there is something to do
-PRUNE_MS = 60_000  # between two looks for old jobs
-PRUNE_CHUNKS_MIN, PRUNE_CHUNKS_MAX = 16, 4096  # in one step: as many as fit into
+IDLE_SECONDS = 20.0  # between checks for work
+PRUNE_MS = 60_000  # between checks for expired jobs
+PRUNE_CHUNKS_MIN, PRUNE_CHUNKS_MAX = 16, 4096  # per step; adapts to PRUNE_STEP_SECONDS
 PRUNE_STEP_SECONDS = 0.02
-PRUNE_REST = 1.0  # for as long as a step took, times this
+PRUNE_REST = 1.0  # pause after a step, as a multiple of its duration
 MERGE_REST = 9.0
-HURRIED_REST = 3.0  # while somebody waits for what is counted
+HURRIED_REST = 3.0  # while a reader is waiting for totals
 HURRY_MS = 60_000
-SPANS_KEPT = 32  # a chunk holds jobs that ended within this part of the retention
+SPANS_KEPT = 32  # a merged chunk spans at most 1/32 of the retention period
 
 log = logging.getLogger("quorate.history")
 
 
 class Upkeep:
-    """`step` does a little; `start` repeats that in a thread until `close`."""
+    """The maintenance thread. `step` does one unit of work; `start` repeats it until `close`."""
 
     def __init__(self, path: Path, writer: Store, retention_ms: int, clock: Clock) -> None:
         self._path = path
@@ -61,7 +60,7 @@ class Upkeep:
         self._thread.start()
 
     def hurry(self) -> None:
-        """Somebody has asked for sums. From any thread."""
+        """Shortens the pauses for a minute because a reader needs totals. Safe from any thread."""
         self._hurries_until_ms = self._clock.monotonic_ms() + HURRY_MS
 
     @property
@@ -69,7 +68,7 @@ class Upkeep:
         return self._clock.monotonic_ms() < self._hurries_until_ms
 
     def close(self) -> None:
-        """Waits for the step that is under way."""
+        """Stops the thread after its current step and closes its connection."""
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -82,8 +81,8 @@ class Upkeep:
         }
 
     def step(self) -> float:
-        """Removes or merges a little. How long to rest, as a multiple of the time that it took;
-        0: there is nothing more to do for now. Raises HistoryError."""
+        """Does one step of pruning, erasing or merging. Returns the pause as a multiple of the
+        step's duration, or 0 if no work is left. Raises HistoryError."""
         if self._clock.monotonic_ms() >= self._prune_due_ms:
             self._prune()
             return PRUNE_REST
@@ -114,9 +113,10 @@ class Upkeep:
             self._prune_chunks = max(chunks_max // 2, PRUNE_CHUNKS_MIN)
 
     def _run(self) -> None:
-        rest_s = IDLE_SECONDS  # a node that starts has other things to do
+        rest_s = IDLE_SECONDS  # do not compete with the node's startup
         while not self._closing.wait(rest_s):
-            # On a busy machine a step takes long and does little: who waits would wait for ever.
+            # When hurried, measure CPU time. On a busy machine, pauses based on wall time would
+            # starve the waiting reader.
             clock = time.thread_time if self._is_hurried else time.monotonic
             start_s = clock()
             rest_s = self._guarded_step() * (clock() - start_s) or IDLE_SECONDS
@@ -127,7 +127,11 @@ class Upkeep:
                 rest = self.step()
         except HistoryError as error:
             if not self._is_failing:
-                log.warning("%s; old jobs stay and small chunks are not merged meanwhile", error)
+                log.warning(
+                    "%s; until this is fixed, old jobs stay in the history and small chunks "
+                    "are not merged",
+                    error,
+                )
             self._is_failing = True
             return 0
         self._is_failing = False

@@ -1,6 +1,6 @@
-"""When something was paused, or held back by a breaker, and is not any more: why a job began late.
+"""Remembers past pauses and open circuit breakers, to explain why a job started late.
 
-Made on each node from what it applies. The state itself says only what holds now.
+Each node derives these intervals from the log, because the state holds only current pauses.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.queues import Control
 from cluster.machine.state import State
 
-CLOSURES_MAX = 1_000  # the newest
+CLOSURES_MAX = 1_000  # the newest intervals are kept
 
 
 class Closure(NamedTuple):
-    """Nothing of the subject started in this time, or no more than one job that tried."""
+    """An interval in which `subject` was paused or its circuit breaker was open. No job started in
+    it, except for a breaker's probe."""
 
     subject: Subject
     from_ms: int
@@ -27,7 +28,7 @@ class Closure(NamedTuple):
 
 
 class Replica(Protocol):
-    """What is followed here."""
+    """The part of the replicated state machine that this projection subscribes to."""
 
     state: State
 
@@ -38,46 +39,47 @@ class Replica(Protocol):
 class Closures:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._lasting: dict[Subject, tuple[int, str]] = {}
-        self._over: deque[Closure] = deque(maxlen=CLOSURES_MAX)
+        self._active: dict[Subject, tuple[int, str]] = {}
+        self._ended: deque[Closure] = deque(maxlen=CLOSURES_MAX)
         replica.on_effects(self._on_effects, "controls_changed", "limits_changed", "places_freed")
         replica.on_restored(self._load)
 
     def _load(self, state: State) -> None:
-        """A snapshot replaced the state: of what ended meanwhile nothing is known."""
+        """Reloads the current pauses after a snapshot. Intervals that ended in between are
+        unknown."""
         tables = state.tables
-        self._lasting.clear()
-        self._see_rows(tables.controls.rows(), tables.limits.rows())
+        self._active.clear()
+        self._observe_rows(tables.controls.rows(), tables.limits.rows())
         for breaker in tables.breakers.open.values():
-            self._see(breaker.subject, breaker.opened_ms, breaker.note)
+            self._observe(breaker.subject, breaker.opened_ms, breaker.note)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
-        self._see_rows(effects.controls_changed, effects.limits_changed)
+        self._observe_rows(effects.controls_changed, effects.limits_changed)
         breakers = self._replica.state.tables.breakers
-        if not (self._lasting or breakers.open):
+        if not (self._active or breakers.open):
             return
         for place in effects.places_freed:
             if isinstance(place, Subject) and place.kind == "breaker":
                 row = breakers.open.get(place)
-                self._see(place, *((row.opened_ms, row.note) if row is not None else (0, "")))
+                self._observe(place, *((row.opened_ms, row.note) if row is not None else (0, "")))
 
-    def _see_rows(self, controls: Iterable[Control], limits: Iterable[Limit]) -> None:
+    def _observe_rows(self, controls: Iterable[Control], limits: Iterable[Limit]) -> None:
         for control in controls:
-            self._see(Subject(control.kind, control.name), control.paused_ms, control.note)
+            self._observe(Subject(control.kind, control.name), control.paused_ms, control.note)
         for limit in limits:
             if limit.kind == "key":  # pauses of queues and tasks are controls
-                self._see(limit.subject, limit.paused_ms, limit.note)
+                self._observe(limit.subject, limit.paused_ms, limit.note)
 
-    def _see(self, subject: Subject, since_ms: int, note: str) -> None:
+    def _observe(self, subject: Subject, since_ms: int, note: str) -> None:
         if since_ms:
-            self._lasting[subject] = since_ms, note
-        elif (before := self._lasting.pop(subject, None)) is not None:
-            self._over.append(Closure(subject, before[0], self._replica.state.now_ms, before[1]))
+            self._active[subject] = since_ms, note
+        elif (before := self._active.pop(subject, None)) is not None:
+            self._ended.append(Closure(subject, before[0], self._replica.state.now_ms, before[1]))
 
     def between(
         self, subjects: Collection[Subject], from_ms: int, until_ms: int
     ) -> Iterator[Closure]:
-        """Closures of these subjects that ended in this time, the latest first."""
-        for closure in reversed(self._over):
+        """Yields the intervals of these subjects that ended in the given period, latest first."""
+        for closure in reversed(self._ended):
             if from_ms < closure.until_ms <= until_ms and closure.subject in subjects:
                 yield closure

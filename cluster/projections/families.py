@@ -1,5 +1,6 @@
-"""What Prometheus reads, made by its own library. That brings an HTTP server along, and takes
-2 MiB: it is loaded when somebody asks for metrics for the first time.
+"""Builds Prometheus metric families with `prometheus_client`.
+
+The library imports an HTTP server and takes 2 MiB, so it is loaded on the first scrape.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ LIBRARY = "prometheus_client"
 
 
 async def load() -> None:
-    """In a thread, as it takes longer than the loop may stand still."""
+    """Imports the library in a thread, because the import would stall the event loop."""
     if LIBRARY not in sys.modules:
         await asyncio.to_thread(__import__, LIBRARY)
 
@@ -50,7 +51,7 @@ def content_type() -> str:
 
 
 def page(families: Iterable[Metric]) -> bytes:
-    """These, and what there is to say of this process, in Prometheus' text format."""
+    """Renders these families and the process metrics in Prometheus' text format."""
     from prometheus_client.exposition import generate_latest
     from prometheus_client.process_collector import ProcessCollector
     from prometheus_client.registry import Collector

@@ -1,4 +1,5 @@
-"""What the gates are told of a job."""
+"""Converts a job's view into the facts that the dispatch gates use to decide whether it may
+start."""
 
 from __future__ import annotations
 

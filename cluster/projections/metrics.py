@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
 
-QUEUES_SHOWN_MAX = 1_000  # the rest is one, without a name: there may be a queue per customer
+# further queues share one unnamed series; there may be a queue per customer
+QUEUES_SHOWN_MAX = 1_000
 
 Samples = Callable[[], Mapping[str, float]]
 Writer = Callable[[], Iterable["Metric"]]
@@ -47,12 +48,12 @@ class HistogramMs:
         self.sum_ms += value_ms * times
 
     def observe_all(self, values_ms: list[int], times: int = 1) -> None:
-        """Each so many times. Jobs of one batch waited and ran for the same few numbers of
-        milliseconds."""
-        if values_ms and values_ms.count(values_ms[0]) == len(values_ms):  # a tenth of the time
+        """Observes each value `times` times. Optimised for batches, which have few distinct
+        values."""
+        if values_ms and values_ms.count(values_ms[0]) == len(values_ms):  # ten times as fast
             self.observe(values_ms[0], len(values_ms) * times)
             return
-        for value_ms, same in groupby(sorted(values_ms)):  # a third of the time of a `Counter`
+        for value_ms, same in groupby(sorted(values_ms)):  # three times as fast as a `Counter`
             self.observe(value_ms, len(list(same)) * times)
 
     def family(self, name: str, help_text: str) -> Metric:
@@ -65,15 +66,15 @@ class HistogramMs:
 
 
 class Metrics:
-    """The node's `/metrics`. `state` is asked for at scrape time, as snapshots replace it."""
+    """The node's `/metrics`. `state` is a callable because a snapshot replaces the state object."""
 
     feeds_on = ("jobs_assigned", "jobs_finished", "jobs_withdrawn", "schedule_lags_ms")
 
     def __init__(
         self, state: Callable[[], State], node_gauges: Samples, started_ms: int = 0
     ) -> None:
-        """`started_ms`: of a node that does not know yet how far the others are. Totals of the past
-        would look as if the counters had begun anew."""
+        """Pass `started_ms` if the node must still catch up with the log. Until it has, replicated
+        totals are not exported, because old values would look like a counter reset."""
         self.is_behind = started_ms > 0
         self._started_ms = started_ms
         self._state = state
@@ -87,15 +88,15 @@ class Metrics:
         self._sources: list[Callable[[], Writer]] = []
         self._loop_lag = HistogramMs()
         self.observe_lag_ms = self._loop_lag.observe
-        self._writing = asyncio.Lock()  # several threads that calculate keep the loop waiting
+        self._writing = asyncio.Lock()  # concurrent rendering threads would starve the event loop
 
     def feed(self, effects: Effects) -> None:
         if self.is_behind and self._state().now_ms < self._started_ms:
-            return  # what is applied once more was counted before the restart
+            return  # replayed entries were counted before the restart
         for jobs, times in effects.jobs_assigned.parts():
             self._wait.observe_all([job.started_ms - job.run_at_ms for job in jobs], times)
         ended = effects.jobs_finished
-        # Who waited for another try ended without running.
+        # A job that ended while waiting for a retry was not running, so it has no duration.
         if (gone := effects.jobs_withdrawn) and (waited := {j.id for j in gone if j.started_ms}):
             ended = Ended(each for each in ended if each.job.id not in waited)
         for first, count in ended.alike():
@@ -105,28 +106,28 @@ class Metrics:
             self._schedule_lag.observe(lag_ms)
 
     def count_read(self, level: str) -> None:
-        """A request that read replicated state was answered at this node."""
+        """Counts a read of replicated state that this node answered at this consistency level."""
         self._reads[level] += 1
 
     def add_gauges(self, samples: Samples) -> None:
-        """Gauges under the names that `samples` gives them."""
+        """Registers gauges without labels. `samples` returns their values by name."""
         self._plain.append(samples)
 
     def add_gauge(self, name: str, help_text: str, label: str, samples: Samples) -> None:
-        """A gauge with one label; `samples` gives a number for each of the label's values."""
+        """Registers a gauge with one label. `samples` returns its values by label value."""
         self._labelled.append((name, help_text, label, samples))
 
     def add_source(self, take: Callable[[], Writer]) -> None:
-        """`take` gathers on the loop what its metrics need; what it returns makes them, in a
-        thread."""
+        """Registers a source of metrics. `take` collects data on the event loop and returns a
+        function that builds the metrics in a thread."""
         self._sources.append(take)
 
     def render(self) -> bytes:
-        """Prometheus text format, of this moment."""
+        """Returns the current metrics in Prometheus' text format."""
         return page(self.collect())
 
     async def rendered(self) -> bytes:
-        """As `render`, but what takes long with many queues is done in a thread."""
+        """Like `render`, but does the work that grows with the number of queues in a thread."""
         await load()
         state = self._state()
         queues = None if self.is_behind else views.queue_counts(state)
@@ -150,11 +151,11 @@ class Metrics:
             yield from take()()
 
     def _own(self, state: State) -> Iterable[Metric]:
-        """All but the queues."""
+        """Yields all metrics except those of queues and of registered sources."""
         if not self.is_behind:
             yield from self._of_state(state)
         yield self._loop_lag.family(
-            "quorate_loop_lag_seconds", "How late the event loop came to a timer"
+            "quorate_loop_lag_seconds", "How late the event loop ran a timer"
         )
         for plain in self._plain:
             for name, value in plain().items():
@@ -171,13 +172,17 @@ class Metrics:
         yield from _counters(views.totals(state))
         yield gauge("active_workers_total", "Registered workers", views.worker_count(state))
         yield gauge("dead_letters_total", "Dead letters kept", views.dead_count(state))
-        reads = counter("quorate_reads", "Reads answered here", labels=["level"])
+        reads = counter("quorate_reads", "Reads that this node answered", labels=["level"])
         for level, count in sorted(self._reads.items()):
             reads.add_metric([level], count)
         yield reads
         yield self._duration.family("job_duration_seconds", "Execution time of ended attempts")
-        yield self._wait.family("job_queue_wait_seconds", "From due to assigned")
-        yield self._schedule_lag.family("schedule_lag_seconds", "From fire time to launch")
+        yield self._wait.family(
+            "job_queue_wait_seconds", "Time from when a job is due until it is assigned"
+        )
+        yield self._schedule_lag.family(
+            "schedule_lag_seconds", "Time from a schedule's fire time until its job is launched"
+        )
         yield _missed(state)
 
 
@@ -185,11 +190,11 @@ def _counters(totals: dict[str, int]) -> Iterable[Metric]:
     for name, key, help_text in (
         ("jobs_scheduled", "submitted", "Jobs accepted"),
         ("jobs_completed", "completed", "Jobs completed"),
-        ("jobs_failed", "failed", "Jobs that failed for good"),
+        ("jobs_failed", "failed", "Jobs that failed permanently"),
         ("jobs_cancelled", "cancelled", "Jobs cancelled"),
         ("jobs_uncancelled", "uncancelled", "Cancelled jobs that undo brought back"),
         ("job_retries", "retries", "Attempts that failed and were retried"),
-        ("workers_lost", "lost_workers", "Workers taken for dead"),
+        ("workers_lost", "lost_workers", "Workers declared lost"),
         ("schedule_fired", "fired", "Occurrences of schedules launched"),
         ("machine_bugs", "rejected_internal", "Commands refused because a reducer raised"),
     ):
@@ -208,8 +213,8 @@ def _missed(state: State) -> Metric:
 def _of_queues(queues: Sequence[QueueView]) -> Iterable[Metric]:
     waiting = sum(queue.scheduled + queue.ready + queue.retrying for queue in queues)
     running = sum(queue.running for queue in queues)
-    yield gauge("jobs_pending_total", "Jobs that wait", waiting)
-    yield gauge("jobs_running_total", "Jobs that run", running)
+    yield gauge("jobs_pending_total", "Jobs that are waiting", waiting)
+    yield gauge("jobs_running_total", "Jobs that are running", running)
     depth = gauge("queue_depth", "Jobs by queue and state", labels=["queue", "state"])
     for queue in _largest(queues):
         for name in ("scheduled", "ready", "retrying", "running"):

@@ -1,6 +1,6 @@
-"""How jobs ended lately, by queue and by task: for alerts, and only while there are some.
+"""Counts recent job successes and failures by queue and task, while any alert is defined.
 
-Every node counts, so whoever leads next has the past already.
+Every node counts, so a new leader already has the data.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
 MINUTE_MS = 60_000
-MINUTES = 60  # a window is no longer
-ENDED_ROWS = 8  # of one subject: a row that is longer than those before makes them forgotten
-SUBJECTS_MAX = 10_000  # those of which nothing has ended for longest are forgotten
+MINUTES = 60  # the longest window of an alert
+STREAKS_KEPT = 8  # past failure streaks kept per subject; a streak replaces earlier shorter ones
+SUBJECTS_MAX = 10_000  # the least recently updated subjects are evicted
 
-Subject = tuple[str, str]  # "queue" or "task" and its name; two empty texts: all jobs
-TENANT_TASK = "tenant's task"  # named with its tenant, as queues are
+Subject = tuple[str, str]  # "queue" or "task" and its name; ("", "") means all jobs
+TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
 
 
 def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
-    """How many jobs of each queue and name ended in which state."""
+    """Counts the finished jobs by (queue, task) and final state."""
     counted = Counter[tuple[tuple[str, str], int]]()
     for first, count in effects.jobs_finished.alike():
         counted[first.job.kind.lane, first.job.state] += count
@@ -30,19 +30,20 @@ def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
 
 
 class Record:
-    """`row` jobs failed since one succeeded, at `succeeded_ms`; 0: not since this was made."""
+    """Recent outcomes for one queue or task. `row` is the current streak of failures.
+    `succeeded_ms` is the time of the last success, or 0 if none was seen."""
 
     __slots__ = ("_minutes", "_rows", "row", "succeeded_ms")
 
     def __init__(self) -> None:
         self.row = self.succeeded_ms = 0
-        self._rows: deque[tuple[int, int]] = deque(maxlen=ENDED_ROWS)
+        self._rows: deque[tuple[int, int]] = deque(maxlen=STREAKS_KEPT)
         self._minutes: deque[tuple[int, int, int]] = deque(maxlen=MINUTES)
 
     def add(self, now_ms: int, completed: int, failed: int) -> None:
-        """What one log entry ended; where both happened, the order within it is not looked at."""
+        """Adds the outcomes of one log entry, ignoring their order within the entry."""
         if completed:
-            self._end_row(now_ms, max(self.row, min(failed, 1)))
+            self._end_streak(now_ms, max(self.row, min(failed, 1)))
             self.row, self.succeeded_ms = 0, now_ms
         else:
             self.row += failed
@@ -52,25 +53,26 @@ class Record:
             completed, failed = completed + before, failed + failed_before
         self._minutes.append((minute, completed, failed))
 
-    def _end_row(self, now_ms: int, row: int) -> None:
+    def _end_streak(self, now_ms: int, row: int) -> None:
         if row:
             while self._rows and self._rows[-1][1] <= row:
                 self._rows.pop()
             self._rows.append((now_ms, row))
 
     def longest_row(self, from_ms: int) -> int:
-        """The most jobs that had failed without a success at any time since then."""
+        """Returns the longest streak of consecutive failures since `from_ms`."""
         return max([self.row, *(row for ended_ms, row in self._rows if ended_ms >= from_ms)])
 
     def since(self, from_ms: int) -> tuple[int, int]:
-        """How many completed and failed, to the minute."""
+        """Returns the numbers of completed and failed jobs since `from_ms`, at minute
+        resolution."""
         first = from_ms // MINUTE_MS
         counted = [each for each in self._minutes if each[0] > first]
         return sum(each[1] for each in counted), sum(each[2] for each in counted)
 
 
 class Outcomes:
-    """Fed with effects."""
+    """Maintains a `Record` for each queue and task from the effects of log entries."""
 
     feeds_on = ("jobs_finished",)
 
@@ -101,9 +103,9 @@ class Outcomes:
             self._records.popitem(last=False)
 
     def find(self, subject: Subject) -> Record:
-        """An empty one for what nothing is known of."""
+        """Returns the subject's record, or an empty record if the subject is unknown."""
         return self._records.get(subject) or Record()
 
     def subjects(self, kind: str) -> Iterator[str]:
-        """The names of all that are known."""
+        """Returns the names of the known subjects of this kind."""
         return iter([name for each, name in self._records if each == kind])

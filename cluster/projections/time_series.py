@@ -1,8 +1,7 @@
-"""What the cluster did lately: counts for ten seconds each of an hour, and for minutes of two days.
+"""Job counts over time for the dashboard: 10-second steps for an hour and minutes for two days.
 
-Made on each node from what it applies, so whoever leads next, or serves a browser next, has the
-past already. A batch of one job costs as much as one of ten thousand: replicated totals are
-subtracted, nobody looks at jobs.
+Each node derives them from the log, so any node can serve them after a failover. They are
+differences of replicated totals, so the cost does not depend on the number of jobs.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ from cluster.machine.views import QueueView
 
 STEP_MS, STEPS = 10_000, 360
 MINUTE_MS, MINUTES = 60_000, 2_880
-QUEUES_MAX = 200  # the fullest ones have a line of their own
+QUEUES_MAX = 200  # only the fullest queues get a series
 QUEUE_STEPS = 30  # five minutes
-QUEUES_LOOKED_AT_MAX = 10_000  # with more of them it would take the loop too long
+QUEUES_LOOKED_AT_MAX = 10_000  # with more queues, sampling would stall the event loop
 COUNTS = ("submitted", "completed", "failed", "cancelled", "retries")
 
 
 class Point(NamedTuple):
-    """One step: what happened in it, and what waited and ran at its end."""
+    """One time step: the jobs counted during it, and the jobs waiting and running at its end."""
 
     submitted: int = 0
     completed: int = 0
@@ -37,11 +36,11 @@ class Point(NamedTuple):
     running: int = 0
 
 
-Numbered = tuple[int, Point]  # by the steps since the epoch
+Numbered = tuple[int, Point]  # with its step number since the epoch
 
 
 class Ring:
-    """The newest points of one step width. Steps in which nothing was applied are not stored."""
+    """A ring buffer of the newest points at one resolution. Idle steps are not stored."""
 
     def __init__(self, step_ms: int, steps: int) -> None:
         self.step_ms = step_ms
@@ -50,20 +49,20 @@ class Ring:
 
     @property
     def known_from(self) -> int | None:
-        """The first step of which something is known; maybe not all, if this node began amid it."""
+        """The first step with data. It may be incomplete if this node started during it."""
         return self._points[0][0] if self._points else None
 
     def add(self, at_ms: int, point: Point) -> None:
         step = at_ms // self.step_ms
-        if self._points and self._points[-1][0] == step:  # a minute goes on
+        if self._points and self._points[-1][0] == step:  # still the same minute
             point = _together(self._points.pop()[1], point)
         self._points.append((step, point))
         while self._points[0][0] <= step - self.steps:
             self._points.popleft()
 
     def read(self, last: int, open_ms: int, latest: Point | None) -> list[Point | None]:
-        """The steps up to `last`, oldest first; None where this node knows nothing. `latest` began
-        at `open_ms` and is not stored yet: nothing may have been applied since."""
+        """Returns the steps up to `last`, oldest first, with None where this node has no data.
+        `latest` is the step that began at `open_ms` and is not stored yet."""
         known = dict(self._points)
         if latest is not None:
             step = open_ms // self.step_ms
@@ -79,12 +78,12 @@ class Ring:
         return found
 
     def put_before(self, last: int, theirs: Sequence[Point | None]) -> None:
-        """What another node knows of the steps up to `last`, as far as they are missing here."""
+        """Backfills older steps from another node's series, which ends at step `last`."""
         since = last + 1 if self.known_from is None else self.known_from
         numbered = enumerate(theirs, last - len(theirs) + 1)
         older = [(step, point) for step, point in numbered if point and step <= since]
         if older and older[-1][0] == self.known_from:
-            self._points.popleft()  # this node began amid that step
+            self._points.popleft()  # this node has only part of that step
         self._points.extendleft(reversed(older))
 
     def clear(self) -> None:
@@ -97,7 +96,7 @@ def _together(before: Point, after: Point) -> Point:
 
 
 class Replica(Protocol):
-    """What is followed here; its state is another one after a snapshot."""
+    """The replicated state machine as this projection sees it. A snapshot replaces `state`."""
 
     state: State
 
@@ -106,15 +105,15 @@ class Replica(Protocol):
 
 
 class TimeSeries:
-    """Looks at the totals after every batch."""
+    """Samples the replicated totals after every log entry, at fine and coarse resolution."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         replica.on_effects(self._on_effects)
-        replica.on_restored(self._begin_anew)
+        replica.on_restored(self._reset)
         self.fine, self.coarse = Ring(STEP_MS, STEPS), Ring(MINUTE_MS, MINUTES)
         self._queues: deque[tuple[int, dict[str, int]]] = deque(maxlen=QUEUE_STEPS)
-        self._step = 0  # the one under way, in replicated time; 0: nothing was applied yet
+        self._step = 0  # the current step in replicated time; 0 before the first entry
         self._now = self._before = (0,) * len(COUNTS)
         self._live = 0  # jobs that wait or run, after the last batch
 
@@ -122,22 +121,22 @@ class TimeSeries:
         state = self._replica.state
         totals, step = state.totals, state.now_ms // STEP_MS
         if step != self._step:
-            self._turn(state, step)
+            self._advance(state, step)
         self._now = (
             totals.submitted, totals.completed, totals.failed, totals.cancelled, totals.retries
         )  # fmt: skip
         self._live = views.job_count(state)
 
-    def _begin_anew(self, state: State) -> None:
-        """A snapshot replaced the state, or time was set back: what lies between is unknown."""
+    def _reset(self, state: State) -> None:
+        """Clears all series after a snapshot replaced the state or time was set back."""
         self.fine.clear()
         self.coarse.clear()
         self._queues.clear()
         self._step = 0
 
-    def _turn(self, state: State, step: int) -> None:
+    def _advance(self, state: State, step: int) -> None:
         if step < self._step:
-            self._begin_anew(state)
+            self._reset(state)
         if self._step:
             at_ms, point = self._step * STEP_MS, self._point(state)
             self.fine.add(at_ms, point)
@@ -149,19 +148,21 @@ class TimeSeries:
 
     def _point(self, state: State) -> Point:
         done = [now - before for now, before in zip(self._now, self._before, strict=True)]
-        # A batch more is booked by now than belongs to the step: this differs by what it started.
+        # The state already includes the next step's first batch, so `running` is off by the jobs
+        # that it started.
         running = min(views.jobs_by_status(state)["running"], self._live)
         return Point(*done)._replace(pending=self._live - running, running=running)
 
     def read(self, now_ms: int, *, is_coarse: bool) -> tuple[int, list[Point | None]]:
-        """When the newest step that is over began, and all steps up to it."""
+        """Returns the start time of the last complete step, and all steps up to it."""
         ring = self.coarse if is_coarse else self.fine
         latest = self._point(self._replica.state) if self._step else None
         last = now_ms // ring.step_ms - 1
         return last * ring.step_ms, ring.read(last, self._step * STEP_MS, latest)
 
     def queues(self, now_ms: int) -> dict[str, list[int]]:
-        """How many jobs waited in each of the fullest queues, for every step of five minutes."""
+        """Returns the number of waiting jobs in each of the fullest queues, per step of the last
+        five minutes."""
         known = dict(self._queues)
         if self._step:
             known[self._step] = _waiting_in(self._replica.state)

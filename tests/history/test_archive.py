@@ -332,7 +332,7 @@ async def test_close_on_a_full_disk_ends_and_tells_who_waits(path: Path, disk: F
     waiting = asyncio.create_task(history.flushed(1))
     await asyncio.sleep(0)
     await history.close()
-    with pytest.raises(HistoryError, match="closed unwritten"):
+    with pytest.raises(HistoryError, match="closed before its buffer could be written"):
         await waiting
     disk.free()
 

@@ -205,7 +205,7 @@ async def test_a_damaged_piece_is_refused_and_nothing_of_it_is_written(
     start = target.lacks[0].start
     sealed = bytearray(await source.exchange.offer(SEAL, start, ENTRIES + 1, 0))
     sealed[where] ^= 0x10
-    with pytest.raises(PieceError, match="arrived damaged"):
+    with pytest.raises(PieceError, match="is damaged"):
         await target.exchange.take(SEAL, start, bytes(sealed))
     assert await target.list() == []
     assert target.lacks[0].start == start

@@ -78,7 +78,7 @@ def of_the_future(path: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "message"),
     [
-        (of_something_else, "something else: move it away"),
+        (of_something_else, "another application's database: move it away"),
         (of_the_future, "newer release .*upgrade"),
         (Path.mkdir, "cannot be opened .*check the folder"),
     ],

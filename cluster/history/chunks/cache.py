@@ -1,6 +1,6 @@
-"""Chunks that were read lately, within a bound on the memory that they really take.
+"""An LRU cache of decoded chunks, limited by their memory use.
 
-A chunk grows when its columns are taken apart, after it came here: it tells so itself.
+A cached chunk grows as its columns are unpacked, and reports that through `on_growth`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from cluster.history.chunks.chunk import Chunk
 
 
 class ChunkCache:
-    """Belongs to one thread at a time, like the connection that it spares."""
+    """The chunk cache of one connection. It is not thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -27,7 +27,7 @@ class ChunkCache:
         return found
 
     def put(self, chunk_id: int, chunk: Chunk) -> None:
-        if not self._bytes_max:  # whoever reads each chunk once
+        if not self._bytes_max:  # caching is disabled
             return
         self._chunks[chunk_id] = chunk
         self._sizes[chunk_id] = 0
@@ -45,7 +45,7 @@ class ChunkCache:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        """Whoever reads it at the moment goes on with it."""
+        """Evicts the least recently used chunk. A reader that holds it can keep using it."""
         chunk_id, chunk = self._chunks.popitem(last=False)
         chunk.on_growth = None
         self.size_bytes -= self._sizes.pop(chunk_id)

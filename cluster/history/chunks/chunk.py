@@ -1,7 +1,7 @@
-"""A chunk: rows of neighbouring jobs as one blob of columns, in the order of FinishedJob's fields.
+"""Encodes and decodes a chunk: jobs with nearby ids, stored as one column per `FinishedJob` field.
 
-A column that holds nothing but its field's default is left out, so the fields that most jobs do
-not use cost a byte per chunk.
+A column that holds only its field's default is omitted, so an unused field costs one byte per
+chunk.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from cluster.history.chunks.columns import Column, Each, Same
 from cluster.history.record import FinishedJob, Query
 
 FIELDS = FinishedJob.__struct_fields__
-COLUMNS, COLUMNS_COMPRESSED = 2, 3  # what a chunk's blob is
+COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob
 COMPRESSION_LEVEL = 1
-CHUNK_BYTES = 2_000  # of memory, about, for a chunk that is read, but for its data
-SINGLE_ROWS_MAX = 8  # of a chunk are made one by one; whoever wants more takes it apart
+CHUNK_BYTES = 2_000  # approximate memory overhead of a decoded chunk
+SINGLE_ROWS_MAX = 8  # rows decoded singly before all columns are unpacked
 COMPRESSED_FROM_BYTES = 512  # below it there is nothing to gain
 COMPRESSION_SAMPLE_BYTES = 4096
 COMPRESSION_GAIN_MIN = 0.3  # of the sample's bytes
@@ -50,7 +50,7 @@ _decode = msgspec.msgpack.Decoder(_Packed).decode
 
 
 def encode(values: Values, count: int) -> bytes:
-    """The columns of `count` rows with rising ids; `values` may leave out defaults."""
+    """Encodes `count` rows with ascending ids. `values` may omit columns that hold defaults."""
     return encode_packed(pack(values), count)
 
 
@@ -59,7 +59,7 @@ def encode_packed(packed: list[Column | None], count: int) -> bytes:
 
 
 def pack(values: Values) -> list[Column | None]:
-    """The columns as a chunk has them; those at the end that hold defaults are left out."""
+    """Packs each column, using None for a column of defaults and dropping trailing Nones."""
     packed: list[Column | None] = []
     for name in FIELDS:
         column = None
@@ -75,8 +75,8 @@ def pack(values: Values) -> list[Column | None]:
 
 
 def compressed(encoded: bytes) -> tuple[int, bytes]:
-    """The blob to store and its form. Columns leave little to gain but in payloads, so a sample
-    decides whether it is worth the time."""
+    """Returns the format code and the blob to store. Usually only payloads compress well, so a
+    sample decides whether to compress."""
     if len(encoded) < COMPRESSED_FROM_BYTES:
         return COLUMNS, encoded
     middle = max(0, (len(encoded) - COMPRESSION_SAMPLE_BYTES) // 2)
@@ -88,8 +88,7 @@ def compressed(encoded: bytes) -> tuple[int, bytes]:
 
 
 class Chunk:
-    """A chunk as it is read: a column is taken apart, a row made and its types checked, when
-    somebody wants it."""
+    """A decoded chunk. Columns are unpacked, and rows are built and type-checked, on demand."""
 
     def __init__(self, count: int, packed: list[Column | None], data_bytes: int = 0) -> None:
         self._count = count
@@ -99,7 +98,8 @@ class Chunk:
         self._whole: list[Sequence[Any]] = []  # all columns, once many rows are made
         self.is_whole = True  # False: a later release wrote fields that are left out here
         self.data_bytes = data_bytes
-        self.on_growth: Callable[[int], None] | None = None  # is told how much `memory_bytes` grew
+        # called with the growth of `memory_bytes`
+        self.on_growth: Callable[[int], None] | None = None
 
     @cached_property
     def ids(self) -> Sequence[int]:
@@ -115,10 +115,10 @@ class Chunk:
 
     @classmethod
     def decode(cls, form: int, blob: bytes) -> Self:
-        """Raises zlib.error, MsgspecError or ValueError for a damaged one, as far as that shows
-        before its columns are taken apart (`check`)."""
+        """Decodes a stored blob. Raises zlib.error, MsgspecError or ValueError if it is damaged.
+        Damage inside a column may show only in `check`."""
         if form not in (COLUMNS, COLUMNS_COMPRESSED):
-            raise ValueError(f"unknown form {form}")
+            raise ValueError(f"unknown chunk format {form}")
         data = decompress(blob) if form == COLUMNS_COMPRESSED else blob
         packed = _decode(data)
         # A later release may have more fields, an earlier one fewer.
@@ -128,16 +128,16 @@ class Chunk:
                 raise ValueError(f"the column {name} is missing")
         chunk = cls(packed.count, given, len(data))
         chunk.is_whole = len(packed.columns) <= len(FIELDS)
-        chunk.column("job_id"), chunk.column("index")  # everybody needs them
+        chunk.column("job_id"), chunk.column("index")  # every reader needs these two
         return chunk
 
     def check(self) -> None:
-        """Takes everything apart. Raises ValueError for a column that does not fit."""
+        """Unpacks every column. Raises ValueError if one is malformed."""
         for name in FIELDS:
             self.column(name)
 
     def column(self, name: str) -> Sequence[Any]:
-        """A field of all rows, which is kept for the next question."""
+        """Returns one field of all rows, and caches it."""
         found = self._columns.get(name)
         if found is None:
             found = self._columns[name] = self.taken_apart(name)
@@ -146,18 +146,18 @@ class Chunk:
         return found
 
     def taken_apart(self, name: str) -> list[Any]:
-        """The same for one who asks once."""
+        """Returns one field of all rows without caching it."""
         packed = self._packed[_PLACES[name]]
         if packed is None:
             return [_DEFAULTS[name]] * self._count
         return columns.unpack(packed, self._count)
 
     def stretches(self, names: Iterable[str]) -> Sequence[int]:
-        """Where each stretch of rows ends in which none of these fields changes."""
+        """Returns the end position of each run of rows in which these fields are constant."""
         return columns.stretches([self._packed[_PLACES[name]] for name in names], self._count)
 
     def of_each(self, ends: Sequence[int], name: str) -> Sequence[Any]:
-        """A field of the last row of each stretch."""
+        """Returns a field's value in the last row of each run, given the runs' end positions."""
         packed = self._packed[_PLACES[name]]
         if packed is None or isinstance(packed, Same):
             return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)
@@ -165,7 +165,7 @@ class Chunk:
         return found if len(ends) == self._count else [found[end - 1] for end in ends]
 
     def memory_bytes(self) -> int:
-        """About how much it takes at the moment."""
+        """Estimates the chunk's current memory use."""
         size = CHUNK_BYTES + self.data_bytes
         size += sum(columns.packed_bytes(each) for each in self._packed if each is not None)
         for name, values in self._columns.items():
@@ -173,11 +173,11 @@ class Chunk:
         return size
 
     def has(self, name: str) -> bool:
-        """Whether any row has more than the field's default."""
+        """Whether any row has a non-default value in this field."""
         return self._packed[_PLACES[name]] is not None
 
     def row(self, position: int) -> FinishedJob:
-        """Raises MsgspecError for a damaged one."""
+        """Builds the row at `position`. Raises MsgspecError if it is damaged."""
         self._rows_made += 1
         if self._rows_made > SINGLE_ROWS_MAX:
             self._whole = self._whole or [self.column(name) for name in FIELDS]
@@ -200,7 +200,7 @@ class Chunk:
         return None
 
     def matching(self, query: Query, before_id: int) -> Sequence[int]:
-        """Positions of matching rows with smaller ids."""
+        """Returns the positions of matching rows with ids below `before_id`."""
         positions: Sequence[int] = range(bisect.bisect_left(self.ids, before_id))
         for name in ("status", "queue", "name"):
             wanted = getattr(query, name)
@@ -221,17 +221,17 @@ class Chunk:
 
 
 def gathered(rows: Sequence[tuple[Chunk, int]]) -> Values:
-    """The columns of rows that lie in several chunks, for `encode`."""
+    """Collects (chunk, position) rows from several chunks into columns for `encode`."""
     values: Values = {}
     for name in FIELDS:
         found = [each.column(name)[position] for each, position in rows]
-        # Read as lists, which nothing can look up; as they were, before they were written.
+        # Nested values decode as lists. Packing needs hashable tuples.
         values[name] = list(map(_frozen, found)) if name in NESTED else found
     return values
 
 
 def thinned(rows: Chunk, positions: Sequence[int]) -> Values:
-    """The columns of some of the rows, for `encode`."""
+    """Returns the columns of the rows at `positions`, for `encode`."""
     values: Values = {}
     for name in filter(rows.has, FIELDS):
         column = rows.taken_apart(name)
@@ -241,14 +241,15 @@ def thinned(rows: Chunk, positions: Sequence[int]) -> Values:
 
 
 def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
-    """All rows of several chunks, in as few as there can be: one, unless a job is there twice."""
+    """Merges chunks, yielding (columns, row count). It yields more than once only if a job id
+    occurs twice, because ids are unique within a chunk."""
     ids = list(chain.from_iterable(each.ids for each in chunks))
     present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
     whole: Values = {}
     for name in present:
         found = list(chain.from_iterable(each.taken_apart(name) for each in chunks))
         whole[name] = list(map(_frozen, found)) if name in NESTED else found
-    for positions in _each_once(ids):
+    for positions in _split_duplicates(ids):
         if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):
             yield whole, len(ids)
         else:
@@ -258,8 +259,9 @@ def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
             )
 
 
-def _each_once(ids: Sequence[int]) -> Iterator[list[int]]:
-    """The positions of ids in their order, again and again until each was there."""
+def _split_duplicates(ids: Sequence[int]) -> Iterator[list[int]]:
+    """Splits the positions into as few lists as possible, each sorted by id and free of
+    duplicates."""
     left = sorted(range(len(ids)), key=ids.__getitem__)
     while left:
         later = [after for before, after in pairwise(left) if ids[before] == ids[after]]

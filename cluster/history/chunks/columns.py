@@ -1,12 +1,11 @@
-"""One field of many rows in few bytes: like values once, near numbers as differences.
+"""Compact column encodings: constant, offset, delta, run-length, dictionary and concatenated bytes.
 
-Jobs that finish together are alike: most of their fields have one value for all, times lie a few
-milliseconds apart, ids follow each other. Working on a column at a time needs a few steps of the
-interpreter for a thousand jobs instead of a few for each, and leaves little to compress.
+Jobs that finish together are similar: most fields are equal, times are close and ids are
+consecutive. Encoding a whole column takes a few interpreter steps for a thousand jobs and leaves
+little to compress.
 
-A column is taken apart as a whole (`unpack`) or gives the value of one row (`at`), which is cheaper
-for a few rows. Knows nothing of jobs. A list of a single value may stand for a column that has it
-in every row, and `Repeated` for one in which values stay for a while.
+`unpack` decodes a whole column. `at` decodes one value, which is cheaper for a few rows. As input,
+a one-element list can stand for a constant column, and `Repeated` for runs of equal values.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-RUN_ROWS_MIN = 4  # on average; shorter runs are larger than differences
-TABLE_VALUES_MAX = 256  # a place in the table is one byte
-SAMPLE_ROWS = 64  # are looked at before all are
-SIZED_VALUES = 32  # of a list tell how much memory it takes
+RUN_ROWS_MIN = 4  # minimum average run length; shorter runs take more space than offsets
+TABLE_VALUES_MAX = 256  # a dictionary index is one byte
+SAMPLE_ROWS = 64  # rows sampled before an encoding is tried on all
+SIZED_VALUES = 32  # elements sampled to estimate a list's memory
 
 # Numbers of one, two, four and eight bytes, in a byte order that does not depend on the machine.
 WIDTHS = ((1 << 8, "B"), (1 << 16, "H"), (1 << 32, "I"), (1 << 64, "Q"))
 
 
 class Same(Struct, array_like=True, tag=0, frozen=True, gc=False):
-    """One value in every row."""
+    """A column with the same value in every row."""
 
     value: Any
 
@@ -42,7 +41,7 @@ class Same(Struct, array_like=True, tag=0, frozen=True, gc=False):
 
 
 class Each(Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """A value per row, as it is."""
+    """A column stored as a plain list with one value per row."""
 
     values: list[Any]
 
@@ -54,7 +53,7 @@ class Each(Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class Near(Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Numbers, as what each is above the lowest."""
+    """A column of integers, stored as fixed-width offsets from the minimum."""
 
     low: int
     width: str
@@ -71,13 +70,13 @@ class Near(Struct, array_like=True, tag=2, frozen=True, gc=False):
 
 
 class Rising(Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Numbers that grow from row to row, as the steps between them."""
+    """A column of ascending integers, stored as the first value and the deltas."""
 
     first: int
     steps: Same | Near
 
     def unpack(self, count: int) -> list[int]:
-        if self.steps == Same(1):  # as mostly: a third of the time
+        if self.steps == Same(1):  # the common case, three times as fast this way
             return list(range(self.first, self.first + count))
         return list(accumulate(self.steps.unpack(count - 1), initial=self.first))
 
@@ -86,7 +85,7 @@ class Rising(Struct, array_like=True, tag=3, frozen=True, gc=False):
 
 
 class Runs(Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Numbers that stay for a while: what they are and for how many rows."""
+    """A run-length encoded column of integers: each value and its number of rows."""
 
     values: list[int]
     rows: list[int]
@@ -103,7 +102,7 @@ class Runs(Struct, array_like=True, tag=6, frozen=True, gc=False):
 
 
 class Table(Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """A few values that come again and again, and which of them each row has."""
+    """A dictionary-encoded column: the distinct values and a one-byte index per row."""
 
     values: list[Any]
     places: bytes
@@ -117,7 +116,7 @@ class Table(Struct, array_like=True, tag=4, frozen=True, gc=False):
 
 
 class Joined(Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Bytes end to end. The length of an absent value is -1."""
+    """A column of byte strings, concatenated, with their lengths. Length -1 means None."""
 
     lengths: Same | Near
     data: bytes
@@ -145,7 +144,7 @@ Column = Same | Each | Near | Rising | Runs | Table | Joined
 
 
 class Blobs(NamedTuple):
-    """Bytes that lie end to end already, and how many of them are each row's."""
+    """Input for `pack`: byte strings that are already concatenated, with each row's length."""
 
     data: bytes
     lengths: Sequence[int]
@@ -156,7 +155,7 @@ class Blobs(NamedTuple):
 
 
 class Repeated(list[Any]):
-    """Values that stand for as many neighbouring rows each as `times` says."""
+    """Input for `pack`: values that each stand for the number of consecutive rows in `times`."""
 
     def __init__(self, values: Iterable[Any], times: Sequence[int]) -> None:
         super().__init__(values)
@@ -164,7 +163,7 @@ class Repeated(list[Any]):
 
 
 def pack(values: Sequence[Any]) -> Column:
-    """The column of these values, which are all of one type (or bytes and None)."""
+    """Picks an encoding and packs the values, which must be of one type (or bytes and None)."""
     if isinstance(values, Blobs):
         count, (first,) = len(values.lengths), values.first(1)
         if values.lengths.count(len(first)) == count and values.data == first * count:
@@ -183,7 +182,7 @@ def pack(values: Sequence[Any]) -> Column:
 
 
 def pack_rising(values: Sequence[int]) -> Column:
-    """The column of numbers each of which is greater than the one before."""
+    """Packs strictly ascending integers."""
     first, last = values[0], values[-1]
     if len(values) == 1:
         return Same(first)
@@ -195,19 +194,19 @@ def pack_rising(values: Sequence[int]) -> Column:
 
 
 def unpack(column: Column, count: int) -> list[Any]:
-    """A value per row. Raises ValueError for a column of another length."""
+    """Returns one value per row. Raises ValueError if the column does not have `count` rows."""
     try:
         values = column.unpack(count)
     except (struct.error, IndexError, TypeError, ValueError) as error:
         raise ValueError(f"a column does not fit its chunk: {error}") from error
     if len(values) != count:
-        raise ValueError(f"a column has {len(values)} rows, its chunk {count}")
+        raise ValueError(f"a column has {len(values)} rows, but its chunk has {count}")
     return values
 
 
 def stretches(columns: Iterable[Column | None], count: int) -> Sequence[int]:
-    """Where each stretch of rows ends in which none of these changes, as far as that shows without
-    a look at every row. None is a column that has the same in all of them."""
+    """Returns the end position of each run of rows in which all columns are constant. None is a
+    constant column. If an encoding does not reveal its runs, every row is its own run."""
     ends = {count}
     for column in columns:
         if isinstance(column, Runs):
@@ -218,12 +217,12 @@ def stretches(columns: Iterable[Column | None], count: int) -> Sequence[int]:
 
 
 def packed_bytes(column: Column) -> int:
-    """About how much memory a column takes beside the bytes that it was read from."""
+    """Estimates a packed column's memory use beyond the bytes that it was decoded from."""
     return _bytes_of(column.values) if isinstance(column, Each) else 0
 
 
 def unpacked_bytes(column: Column | None, values: list[Any]) -> int:
-    """About how much more memory it takes once it is taken apart into `values`."""
+    """Estimates the additional memory that a column uses once it is unpacked into `values`."""
     if isinstance(column, Each):
         return 0  # it is the same list
     if column is None or isinstance(column, Same | Runs | Table):
@@ -232,7 +231,7 @@ def unpacked_bytes(column: Column | None, values: list[Any]) -> int:
 
 
 def _bytes_of(value: Any) -> int:
-    """Of long lists a sample is looked at."""
+    """Estimates a value's memory use recursively, sampling long lists."""
     size = sys.getsizeof(value)
     if isinstance(value, list | tuple) and value:
         sample = value[:: len(value) // SIZED_VALUES + 1]
@@ -255,7 +254,8 @@ def _runs(values: Sequence[int]) -> Runs | None:
 
 
 def _few_runs(values: Repeated) -> Runs | None:
-    """What `_runs` would make of all rows."""
+    """Run-length encodes repeated integers without expanding them; None if there are too many
+    runs."""
     if type(values[0]) is not int:
         return None
     runs = Runs([], [])
@@ -289,7 +289,7 @@ def _table(values: Sequence[Any]) -> Table | None:
 
 
 def _are_few(sample: Sequence[Any]) -> bool:
-    """Whether values come again and again, as far as a sample tells."""
+    """Whether the sample has few enough distinct values for dictionary encoding."""
     return len(set(sample)) <= SAMPLE_ROWS // 4
 
 

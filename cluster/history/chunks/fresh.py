@@ -1,7 +1,6 @@
-"""Chunks that were written a moment ago, as far as sums and signatures are made of them, so that
-these need not be read from the file again.
+"""Caches recently written chunks, so that totals and signatures need not read them from the file.
 
-Kept are those whose jobs are alike, which is little of each. All others are read.
+Only the needed columns of homogeneous chunks are kept, which takes little memory.
 """
 
 from __future__ import annotations
@@ -19,7 +18,8 @@ _RARE = [FIELDS.index(name) for name in RARE]
 
 
 def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
-    """Without what no sum has; None if there is too much of the rest."""
+    """Returns a chunk with only the columns that totals need; None if its rows vary too much or use
+    rare fields."""
     packed = [*packed, *[None] * (len(FIELDS) - len(packed))]
     if any(packed[place] is not None for place in _RARE):
         return None
@@ -29,7 +29,8 @@ def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
 
 
 class FreshChunks:
-    """One thread adds them, another takes them."""
+    """Recently written chunks by id. The writer thread adds them; the maintenance thread takes
+    them."""
 
     def __init__(self) -> None:
         self._chunks: dict[int, Chunk] = {}
@@ -38,7 +39,8 @@ class FreshChunks:
         return len(self._chunks)
 
     def add(self, written: Mapping[int, Chunk]) -> None:
-        """Once they are in the file."""
+        """Adds chunks after their transaction has committed, evicting the oldest beyond the
+        limit."""
         self._chunks |= written
         for oldest in [*self._chunks][:-CHUNKS_MAX]:
             self._chunks.pop(oldest, None)
@@ -47,5 +49,5 @@ class FreshChunks:
         return self._chunks.pop(chunk_id, None)
 
     def clear(self) -> None:
-        """There is another file."""
+        """Empties the cache, for use when the file has been replaced."""
         self._chunks.clear()

@@ -1,7 +1,6 @@
-"""Adds chunks to the file, within a transaction that somebody else has begun.
+"""Inserts chunks into the history file within the caller's transaction.
 
-Three do so: the history's own thread with what the log finishes here, the exchange with what a peer
-sends, and the merger with what was in the file already.
+The chunks come from the history writer, from peers, or from merging existing chunks.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ OTHER_STATUS_BIT = 16
 
 
 class Inserts:
-    """The chunks of one transaction; `done` ends it but for the commit."""
+    """Inserts the chunks of one transaction. Call `done` before the commit."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
@@ -34,7 +33,7 @@ class Inserts:
         ).fetchone()
 
     def ended(self, ended: Ended, start: int, stop: int) -> None:
-        """Rows of one band as the machine left them."""
+        """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
         values = ended.values(start, stop)
         packed = chunk.pack(values)
         encoded = chunk.encode_packed(packed, stop - start)
@@ -48,7 +47,7 @@ class Inserts:
             self.fresh[self._chunk_last] = found
 
     def chunk(self, rows: Chunk, form: int, blob: bytes) -> None:
-        """A chunk that was encoded elsewhere, with its content."""
+        """Inserts an already encoded chunk. `rows` is its decoded content."""
         names = ("job_id", "index", "finished_ms", "status", "queue", "name", "tags")
         values: Values = {name: rows.column(name) for name in names}
         if rows.has("notes"):
@@ -63,25 +62,28 @@ class Inserts:
             schedule_runs.write(self._db, [run for run in runs if run[1]], ())
 
     def merged(self, values: Values, form: int, blob: bytes) -> None:
-        """Rows that are known to be there: their schedules know them, and they are counted."""
+        """Inserts a chunk of existing rows, which are already in the schedule index and the
+        totals."""
         values = _with_defaults(values)
         self._insert(values, form, blob)
         self._db.execute("INSERT INTO counted VALUES (?)", (self._chunk_last,))
         count = len(values["job_id"])
         columns = (values[name] for name in ("status", "queue", "name", "tags"))
-        said = signatures.of(*(each if len(each) == count else [*each] * count for each in columns))
-        if said is not None:
-            signatures.write(self._db, [(self._chunk_last, said)])
+        signature = signatures.of(
+            *(each if len(each) == count else [*each] * count for each in columns)
+        )
+        if signature is not None:
+            signatures.write(self._db, [(self._chunk_last, signature)])
 
     def instead(self, values: Values, form: int, blob: bytes, *, is_counted: bool) -> None:
-        """What is left of a chunk that the same transaction has taken out."""
+        """Inserts the remaining rows of a chunk that this transaction deleted."""
         if is_counted:
             self.merged(values, form, blob)
         else:
             self._insert(_with_defaults(values), form, blob)
 
     def done(self, index_last: int = 0, complete_to: int | None = None) -> None:
-        """Notes how far the file has come with them."""
+        """Updates the `progress` table for the inserted chunks."""
         reached, numbers = "", [self._chunk_last, self._span_max]
         if complete_to is not None:
             reached = (
@@ -122,7 +124,7 @@ class Inserts:
 
 
 def _with_defaults(values: Values) -> Values:
-    """A column that is left out has its default in every row."""
+    """Fills in the defaults of the omitted columns that a chunk's summary needs."""
     defaults: Values = {"queue": ["default"], "tags": [()], "finished_ms": [0]}
     return defaults | values
 

@@ -1,15 +1,14 @@
-"""Merges chunks that an ordinary pace left small: a few jobs a second are a chunk each.
+"""Compaction: merges the small chunks that a low job rate produces.
 
-The file is gone through in the order of the log, twice. The first pass takes a few hundred chunks
-at a time, soon after they were written; the second takes many more, for jobs whose ids lie so far
-apart that few of them met in the first. How far each has come is noted in the file. Merged are
-chunks of one band only, of neighbouring log entries and about the same time: what a peer asks for
-is then still in a few chunks, and old jobs go when their time has come.
+Two passes go through the file in log order, and each stores its progress. The first takes a few
+hundred chunks at a time, soon after they are written. The second takes many more, to combine jobs
+of one band that finished far apart. Only chunks of the same band, nearby log entries and similar
+age are merged, so that a peer's request still touches few chunks and old jobs expire on time.
 
-Chunks are replaced in one transaction, so readers, peers and a crash find the old ones or the new
-one. What is read and packed for it is read before, on a connection that only reads: who writes
-waits for the replacement alone. Every statement returns few rows, for sqlite3 lets go of the
-interpreter lock with each, and gets it back late beside a busy event loop.
+Chunks are replaced in one transaction, so readers and crash recovery see either the old chunks or
+the new one. Reading and packing happen beforehand on a read connection, so the writer waits only
+for the replacement. Statements return few rows, because sqlite3 releases the GIL for each row and
+is slow to regain it next to a busy event loop.
 """
 
 from __future__ import annotations
@@ -30,22 +29,23 @@ from cluster.history.chunks.inserts import Inserts
 from cluster.history.schema import transaction
 from cluster.history.store import Store
 
-SMALL_ROWS = 512  # a chunk with as many is left alone,
-SMALL_BYTES = 64 << 10  # or with a blob of this size
+SMALL_ROWS = 512  # chunks with this many rows are not merged
+SMALL_BYTES = 64 << 10  # nor are chunks with a blob this large
 MERGED_ROWS_MAX = 1024
-MERGED_BYTES_MAX = 1 << 20  # unpacked; checked when a chunk more has been read
+MERGED_BYTES_MAX = 1 << 20  # uncompressed; checked after reading each chunk
 READ_CHUNKS = 64  # in one step: about a millisecond of work
-STRETCH_ROWS = 32_768  # jobs that a peer has to look at for a piece of history, at worst
+STRETCH_ROWS = 32_768  # the most jobs that a node must scan to answer one request from a peer
 SPAN_MS_MAX = 6 * 3_600_000
 INDEX_MAX = (1 << 63) - 1
 
 
 class Pass(NamedTuple):
-    """`column` of the progress says up to which log entry it has come."""
+    """The settings of one merge pass. `column` names the `progress` column with its last log
+    index."""
 
     column: str
-    chunks_max: int  # in one stretch of the log
-    group_min: int  # fewer chunks of one band are not worth it yet
+    chunks_max: int  # per log range
+    group_min: int  # fewest chunks of one band that are worth merging
 
 
 FIRST = Pass("merged_to", 512, 4)
@@ -62,28 +62,31 @@ Gathered = list[tuple[int, Chunk]]  # with their chunk ids
 
 
 class Merger:
-    """Works in steps. Between two of them nothing is held, and anything may happen to the file."""
+    """Counts, indexes and merges chunks incrementally. It holds no lock between steps, so the file
+    may change."""
 
     def __init__(self, reader: Store, writer: Store, span_ms: int) -> None:
-        """`span_ms`: how far apart the ends of the jobs in one chunk may be."""
+        """`span_ms` is the largest difference between finish times within a merged chunk."""
         self._reader = reader
         self._writer = writer
-        self._span_ms = span_ms // 2  # a pass counts from the last end in a stretch's first chunk
+        # a pass measures from the last finish time in a range's first chunk
+        self._span_ms = span_ms // 2
         self._totals = totals.Totals(reader.db, reader.chunk, writer.fresh.take)
         self.chunks_merged = 0
 
     def steps(self) -> Iterator[None]:
-        """Until all is merged that can be. May raise HistoryError and sqlite3.Error."""
+        """Yields after each step until no work is left. May raise HistoryError and
+        sqlite3.Error."""
         yield from self._count()
         yield from self._post()
         for each in (FIRST, SECOND):
-            while stretch := self._stretch(each):
+            while log_range := self._next_range(each):
                 yield
-                yield from self._count()  # before they are others
-                for group in self._groups(each, *stretch):
+                yield from self._count()  # count the chunks before merging replaces them
+                for group in self._groups(each, *log_range):
                     yield from self._merge(group)
                 with self._writer.lock, transaction(self._writer.db):
-                    self._writer.db.execute(f"UPDATE progress SET {each.column} = ?", stretch[1:])
+                    self._writer.db.execute(f"UPDATE progress SET {each.column} = ?", log_range[1:])
 
     def _count(self) -> Iterator[None]:
         for found in self._totals.steps():
@@ -98,8 +101,8 @@ class Merger:
                 postings.post(self._writer.db, *found)
             yield
 
-    def _stretch(self, which: Pass) -> tuple[int, int] | None:
-        """The next stretch of the log (after, last) that is complete."""
+    def _next_range(self, which: Pass) -> tuple[int, int] | None:
+        """Returns the next log range (after, last) that is large or old enough to merge, if any."""
         db = self._reader.db
         merged_to, after = db.execute(f"SELECT merged_to, {which.column} FROM progress").fetchone()
         last = merged_to if which is SECOND else INDEX_MAX
@@ -125,7 +128,8 @@ class Merger:
         return None if full is None else (after, full)
 
     def _groups(self, which: Pass, after: int, last: int) -> list[list[Outline]]:
-        """The small chunks there of each band that has enough of them."""
+        """Returns the small chunks in a log range, grouped by band, for bands with enough of
+        them."""
         found = self._reader.db.execute(
             "SELECT group_concat(first_id || ' ' || id || ' ' || jobs)"
             " FROM chunk INDEXED BY chunk_place"
@@ -136,7 +140,7 @@ class Merger:
         return [sorted(Outline(*map(int, each.split())) for each in t.split(",")) for (t,) in found]
 
     def _merge(self, outlines: Sequence[Outline]) -> Iterator[None]:
-        """Chunks of one band as few larger ones."""
+        """Merges chunks of one band into as few as the size limits allow."""
         gathered: Gathered = []
         rows = size_bytes = 0
         for start in range(0, len(outlines), READ_CHUNKS):
@@ -158,7 +162,8 @@ class Merger:
         yield
 
     def _read(self, chunk_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
-        """Form and blob of those that are still there and not damaged."""
+        """Returns the format and blob of each of these chunks that still exists and is
+        undamaged."""
         (text,) = self._reader.db.execute(
             "SELECT group_concat(id || ' ' || form || ' ' || sum || ' ' || hex(rows)) FROM chunk"
             " WHERE id IN (SELECT value FROM json_each(?))",
@@ -173,17 +178,20 @@ class Merger:
         return found
 
     def _replace(self, old: Gathered) -> None:
-        """Puts one chunk in the place of several; as many more as a job is there twice."""
+        """Replaces several chunks with one, or with more if a job id occurs repeatedly."""
         if len(old) < 2:
             return
-        lots = list(chunk.merged([read for _, read in old]))
-        if len(lots) >= len(old):
+        merged_columns = list(chunk.merged([read for _, read in old]))
+        if len(merged_columns) >= len(old):
             return
-        new = [(values, *chunk.compressed(chunk.encode(values, count))) for values, count in lots]
+        new = [
+            (values, *chunk.compressed(chunk.encode(values, count)))
+            for values, count in merged_columns
+        ]
         chunk_ids = json.dumps([chunk_id for chunk_id, _ in old])
         db = self._writer.db
         with suppress(_ChangedError), self._writer.lock, transaction(db):
-            inserts = Inserts(db)  # knows the highest id only while that chunk is there
+            inserts = Inserts(db)  # read the highest chunk id before deleting
             gone = db.execute(
                 "DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?))", (chunk_ids,)
             )
@@ -200,7 +208,7 @@ class _ChangedError(Exception):
 
 
 def _decoded(form: int, blob: bytes) -> Chunk | None:
-    """None for what cannot be read, or holds more than this release would write."""
+    """Decodes a chunk. Returns None if it is damaged or has fields from a later release."""
     try:
         read = Chunk.decode(form, blob)
     except (zlib.error, msgspec.MsgspecError, ValueError):
@@ -209,5 +217,5 @@ def _decoded(form: int, blob: bytes) -> Chunk | None:
 
 
 def begin_anew(db: sqlite3.Connection) -> None:
-    """Within the open transaction: chunks came that belong before those that are merged."""
+    """Restarts both passes, in the open transaction, after chunks of older entries have arrived."""
     db.execute("UPDATE progress SET merged_to = 0, packed_to = 0")

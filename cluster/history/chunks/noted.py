@@ -1,8 +1,7 @@
-"""Which chunks have jobs with notes, and what is noted there: a search reads no others.
+"""A hash index of the job notes in each chunk, which lets a search by notes skip other chunks.
 
-Three bytes stand for each name with its value, and for each word of a description. Two may share
-their bytes, so a chunk that fits may hold nothing. Chunks without notes have no row, which costs
-them nothing; those from before there were any have none either.
+Each name-value pair and each word of a description is hashed to three bytes. Hashes can collide, so
+false positives are possible. A chunk without notes has no index row.
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ from collections.abc import Iterable
 from cluster.machine.jobs.notes import Search, terms_of
 
 SIZE = 3
-BYTES_MAX = 64 << 10  # of a chunk that says more nothing is known: it is always read
+BYTES_MAX = 64 << 10  # a chunk with more terms stores NULL and is always read
 
-# A trigger, as for signatures: who takes out a chunk need not know.
+# The trigger deletes the index row, so code that deletes chunks need not know this table.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS noted (id INTEGER PRIMARY KEY, said BLOB);
 CREATE TRIGGER IF NOT EXISTS noted_gone AFTER DELETE ON chunk
@@ -25,16 +24,16 @@ BEGIN DELETE FROM noted WHERE id = old.id; END;
 
 
 def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None:
-    """Within a transaction, for a chunk whose jobs have these notes."""
+    """Indexes the notes of a chunk's jobs in the open transaction."""
     texts = {*notes} - {b""}
     if texts:
         terms = sorted({*map(_bytes_of, terms_of(texts))})
-        said = b"".join(terms) if len(terms) * SIZE <= BYTES_MAX else None
-        db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, said))
+        hashes = b"".join(terms) if len(terms) * SIZE <= BYTES_MAX else None
+        db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, hashes))
 
 
 def condition(wanted: Search) -> tuple[str, list[bytes]]:
-    """Whether jobs of a chunk may have such notes, in SQL, with its arguments."""
+    """Returns a SQL condition, with its arguments, for chunks that may have matching notes."""
     terms = [_bytes_of(term) for term in wanted.terms]
     fits = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
     return (

@@ -1,12 +1,12 @@
-"""Where in the history something occurs: an inverted index over the signatures of its chunks.
+"""An inverted index over chunk signatures, so that a search for a rare value need not scan them
+all.
 
-A search for what is rare, or nowhere, would look at the signature of every chunk otherwise. A term
-is what signatures say of jobs; its postings tell by a bit for each band (4096 neighbouring ids)
-whether there may be such a job. Bits are never taken back while there are older chunks: a band that
-has lost its job is looked at in vain.
+A term is one hash from a signature. Its postings are a bitmap with one bit per band (4096
+consecutive ids) that may have such a job. Bits are not cleared while older chunks exist, so false
+positives are possible.
 
-They are made in the upkeep's time, from signatures that are there already. `posted_to` says up to
-which chunk; a search looks through the others as if there were no index.
+The maintenance thread builds the index from existing signatures. It covers the chunks up to
+`posted_to`, and a search scans the later ones.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ import msgspec
 from cluster.history.chunks import signatures
 from cluster.history.record import Query
 
-BLOCK_BITS = 5  # of bands: a number has a bit for each of 32
+BLOCK_BITS = 5  # one block is a bitmap of 32 bands
 CHUNKS_READ = 64  # in one step
-QUEUES_MAX = 100  # of more, all bands are looked at
-UNSAID, EVERY = -1, -2  # bands with a chunk of which too little is known, and all that have chunks
+QUEUES_MAX = 100  # with more queues in a filter, bands are not skipped by queue
+# special terms: bands with a chunk that lacks a signature or labels, and all bands with chunks
+UNINDEXED, EVERY = -1, -2
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS posting (
@@ -37,16 +38,16 @@ CREATE TABLE IF NOT EXISTS posting (
 """
 ADDITION = "ALTER TABLE progress ADD COLUMN posted_to INTEGER NOT NULL DEFAULT 0"
 
-Terms = Collection[int]  # one of them
-Postings = dict[int, int]  # by block
+Terms = Collection[int]  # alternatives, of which one must match
+Postings = dict[int, int]  # bitmap of bands by block
 
 _chunks = msgspec.json.Decoder(list[tuple[int, int, str | None, str | None]]).decode
 _postings = msgspec.json.Decoder(Postings).decode
 
 
 def unposted(db: sqlite3.Connection) -> tuple[int, int, dict[tuple[int, int], int]] | None:
-    """From where to where the next chunks are, and in which bands of a block they have which term.
-    None if all are known whose signatures are made."""
+    """Returns the id range of the next unindexed chunks and their bitmaps by (term, block). Returns
+    None if all counted chunks are indexed."""
     start, found = db.execute(
         "SELECT posted_to, (SELECT json_group_array(json_array(id, band, said, labels)) FROM"
         " (SELECT chunk.id, band, hex(said) AS said, labels FROM chunk LEFT JOIN signature"
@@ -58,21 +59,22 @@ def unposted(db: sqlite3.Connection) -> tuple[int, int, dict[tuple[int, int], in
     if not chunks:
         return None
     bits: dict[tuple[int, int], int] = defaultdict(int)
-    for _, band, said, labels in chunks:
+    for _, band, signature, labels in chunks:
         block, bit = band >> BLOCK_BITS, 1 << (band & ((1 << BLOCK_BITS) - 1))
-        for term in (EVERY, *_terms_of(said, labels)):
+        for term in (EVERY, *_terms_of(signature, labels)):
             bits[term, block] |= bit
     return start, chunks[-1][0], bits
 
 
-def _terms_of(said: str | None, labels: str | None) -> Iterator[int]:
-    """Signatures do not say whose the queues are, but labels do."""
-    if not said or labels is None:
-        yield UNSAID
+def _terms_of(signature: str | None, labels: str | None) -> Iterator[int]:
+    """Yields a chunk's terms: its signature's hashes, and its tenants, which come from its
+    labels."""
+    if not signature or labels is None:
+        yield UNINDEXED
         return
     digits = 2 * signatures.SIZE
-    for at in range(0, len(said), digits):
-        yield int(said[at : at + digits], 16)
+    for at in range(0, len(signature), digits):
+        yield int(signature[at : at + digits], 16)
     queues = (label[2:] for label in labels.split("\n") if label.startswith("q="))
     for tenant in {queue[: queue.find(".") + 1] for queue in queues} - {""}:
         yield of_queue(tenant)
@@ -81,7 +83,7 @@ def _terms_of(said: str | None, labels: str | None) -> Iterator[int]:
 def post(
     db: sqlite3.Connection, start: int, last_id: int, bits: dict[tuple[int, int], int]
 ) -> None:
-    """Within a transaction. Drops what is older than any chunk."""
+    """Stores postings in the open transaction, and deletes blocks below the oldest chunk."""
     changed = db.execute("UPDATE progress SET posted_to = ? WHERE posted_to = ?", (last_id, start))
     if not changed.rowcount:
         return
@@ -102,8 +104,11 @@ def post(
 
 
 def wanted(query: Query) -> list[Terms]:
-    """A job that matches has a term of each."""
-    found: list[Terms] = [(int.from_bytes(said, "big"),) for said in signatures.wanted(query)]
+    """Returns groups of terms for a query. A matching job has at least one term from every
+    group."""
+    found: list[Terms] = [
+        (int.from_bytes(signature, "big"),) for signature in signatures.wanted(query)
+    ]
     if query.queues is not None:
         tenants = {each[: each.find(".") + 1] for each in query.queues.beginnings}
         queues = query.queues.names | tenants
@@ -113,19 +118,19 @@ def wanted(query: Query) -> list[Terms]:
 
 
 def of_queue(queue: str) -> int:
-    """The term of a queue, or of all queues of a tenant by what they begin with, as `red.`."""
+    """Returns the term for a queue, or for a tenant prefix such as `red.`."""
     return int.from_bytes(signatures.bytes_of(("", queue, "", "")), "big")
 
 
 def bands(db: sqlite3.Connection, wanted: Sequence[Terms], top: int) -> Iterator[int]:
-    """Those up to `top` that may have jobs with a term of each, the highest first."""
+    """Yields the bands up to `top` that may have a term from every group, highest first."""
     found = _any_of(db, wanted[0], top)
     for terms in wanted[1:]:
         others = _any_of(db, terms, top)
         found = {block: bits & others.get(block, 0) for block, bits in found.items()}
-    unsaid = _any_of(db, (UNSAID,), top)
-    for block in sorted({*found, *unsaid}, reverse=True):
-        bits = found.get(block, 0) | unsaid.get(block, 0)
+    unindexed = _any_of(db, (UNINDEXED,), top)
+    for block in sorted({*found, *unindexed}, reverse=True):
+        bits = found.get(block, 0) | unindexed.get(block, 0)
         while bits:
             last = bits.bit_length() - 1
             bits ^= 1 << last
@@ -134,7 +139,8 @@ def bands(db: sqlite3.Connection, wanted: Sequence[Terms], top: int) -> Iterator
 
 
 def _any_of(db: sqlite3.Connection, terms: Terms, top: int) -> Postings:
-    """SQLite gives one row for each term, as in `totals.stored`."""
+    """Returns the union of these terms' postings. Fetches one row per term to avoid GIL
+    contention."""
     found = [
         _postings(
             db.execute(

@@ -1,11 +1,12 @@
-"""What a search need not read: a few bytes for each chunk, of what its jobs are.
+"""Chunk signatures: sets of short hashes that let a search skip chunks, much like a Bloom filter.
 
-Three bytes stand for a status, queue, name or tag that a chunk has, and for those that one job has
-together: most chunks hold some failed job, some job of a queue and some with a tag, but few hold
-one that is all three. Two things may share their bytes, so a chunk that fits may hold nothing.
+A signature has a three-byte hash for each status, queue, name and tag in the chunk, and for their
+combinations within one job. Combinations matter because most chunks have a failed job, a job of a
+given queue and a job with a given tag, but few have one job that is all three. Hashes can collide,
+so false positives are possible.
 
-They are made where sums are made, of chunks that are written already; until then the labels of a
-chunk tell, which takes several times as long and is less exact.
+Signatures are computed with the totals, after a chunk is written. Until then, searches use the
+chunk's labels, which is slower and less exact.
 """
 
 from __future__ import annotations
@@ -18,50 +19,50 @@ from typing import Any
 
 from cluster.history.record import Query
 
-USUAL = "completed"  # is said of a chunk, not of each of its jobs
+USUAL = "completed"  # this status is hashed alone, never in combinations
 SIZE = 3
-BYTES_MAX = 4096  # a chunk with more has none
+BYTES_MAX = 4096  # a chunk that needs more gets no signature
 
-# A trigger, so that releases that do not know the table keep it in order, too.
+# The trigger keeps the table consistent even under releases that do not know it.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS signature (id INTEGER PRIMARY KEY, said BLOB NOT NULL);
 CREATE TRIGGER IF NOT EXISTS signature_gone AFTER DELETE ON chunk
 BEGIN DELETE FROM signature WHERE id = old.id; END;
 """
 
-Said = tuple[str, str, str, str]  # status, queue, name, tag; empty ones are left open
+Term = tuple[str, str, str, str]  # status, queue, name, tag; an empty string matches any
 
 
 def of(
     statuses: Sequence[str], queues: Sequence[str], names: Sequence[str], tags: Sequence[Any]
 ) -> bytes | None:
-    """Of the jobs with these columns; None if there is too much to say."""
-    said: set[Said] = {(status, "", "", "") for status in {*statuses}}
+    """Returns the signature of the jobs with these columns, or None if it would be too large."""
+    terms: set[Term] = {(status, "", "", "") for status in {*statuses}}
     for status, queue, name, own in set(
         zip(statuses, queues, names, map(tuple, tags), strict=True)
     ):
         for its in ("",) if status == USUAL else ("", status):
-            said.add((its, "", name, ""))
-            said.update((its, *each) for each in product(("", queue), ("",), ("", *own)))
-        if len(said) > BYTES_MAX // SIZE:
+            terms.add((its, "", name, ""))
+            terms.update((its, *each) for each in product(("", queue), ("",), ("", *own)))
+        if len(terms) > BYTES_MAX // SIZE:
             return None
-    return b"".join(map(bytes_of, said))
+    return b"".join(map(bytes_of, terms))
 
 
 def wanted(query: Query) -> list[bytes]:
-    """What is in the signature of every chunk with a job that matches."""
+    """Returns the hashes that a chunk's signature must contain for the chunk to match."""
     status = "" if query.status in (None, USUAL) else query.status or ""
-    said: set[Said] = {(status, query.queue or "", "", query.tag or "")}
-    said |= {(status, "", query.name or "", ""), (query.status or "", "", "", "")}
-    return [bytes_of(each) for each in sorted(said) if any(each)]
+    terms: set[Term] = {(status, query.queue or "", "", query.tag or "")}
+    terms |= {(status, "", query.name or "", ""), (query.status or "", "", "", "")}
+    return [bytes_of(each) for each in sorted(terms) if any(each)]
 
 
 def write(db: sqlite3.Connection, signatures: Iterable[tuple[int, bytes]]) -> None:
-    """Within a transaction, for those chunks that are still there."""
+    """Stores signatures in the open transaction, skipping chunks that no longer exist."""
     db.executemany(
         "INSERT OR REPLACE INTO signature SELECT id, ?2 FROM chunk WHERE id = ?1", signatures
     )
 
 
-def bytes_of(said: Said) -> bytes:
-    return zlib.crc32("\n".join(said).encode()).to_bytes(4, "big")[:SIZE]
+def bytes_of(terms: Term) -> bytes:
+    return zlib.crc32("\n".join(terms).encode()).to_bytes(4, "big")[:SIZE]

@@ -1,7 +1,8 @@
-"""Chunks as sums are made of them: neighbours that are alike are one row.
+"""A view of chunks for aggregation, in which each run of equal rows collapses into one weighted
+row.
 
-Jobs that end together mostly differ in nothing that is summed up. Their columns say so, and a
-thousand of them cost little more than one.
+Jobs that finish together rarely differ in an aggregated field. The column encodings reveal that, so
+a thousand such jobs cost little more than one.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from cluster.machine.effects import UNDONE
 
 SAID = ("status", "queue", "name", "tags")
 SUMMED = (*SAID, "finished_ms", "run_at_ms", "started_ms", "error_type")
-RARE = ("attempts", "paid", "uses", "repeats")  # who has any of them is looked at alone
+RARE = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are not collapsed
 
 Ends = Sequence[tuple[int, int]]
 
 
 class Summed:
-    """Several chunks, read as one. `times`: for how many jobs each row stands; less than none if it
-    takes back an end that was counted. `earlier_ends` finds when jobs that came back had ended
-    before, by id and log entry."""
+    """Several chunks, read as one table of weighted rows. `times` is the number of jobs that each
+    row stands for, and is negative for an undo. `earlier_ends` returns the previous finish times of
+    revived jobs, by id and log index."""
 
     def __init__(
         self,
@@ -38,12 +39,13 @@ class Summed:
         if self.has("error_type"):
             ended = zip(self.times, self.column("error_type"), self.column("status"), strict=True)
             self.times = [
-                -times if error == UNDONE and status != "failed" else times  # users name failures
+                # a failed job's error type is user-defined
+                -times if error == UNDONE and status != "failed" else times
                 for times, error, status in ended
             ]
 
     def column(self, name: str) -> Sequence[Any]:
-        """A field of all rows, which is kept for the next question."""
+        """Returns one field of all rows, and caches it."""
         found = self._columns.get(name)
         if found is None:
             parts = (chunk.of_each(ends, name) for chunk, ends in self._parts)
@@ -51,7 +53,7 @@ class Summed:
         return found
 
     def has(self, name: str) -> bool:
-        """Whether any row has more than the field's default."""
+        """Whether any row has a non-default value in this field."""
         return any(chunk.has(name) for chunk, _ in self._parts)
 
 

@@ -1,1 +1,6 @@
-"""What a node's history lacks, and how it gets that from its peers."""
+"""Tracks the gaps in a node's history and fills them from peers.
+
+A `Gap` is a range of log entries whose finished jobs are missing. `Exchange` sends and receives
+them in a `Piece`, a checksummed batch of rows in log order. A node never serves a range that it is
+missing itself, and a gap shrinks in the transaction that writes its rows.
+"""

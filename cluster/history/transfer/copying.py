@@ -1,7 +1,7 @@
-"""Copies chunks as they are, from one file into another that has perhaps some of them.
+"""Copies encoded chunks from one history file to another, which may already have some of the rows.
 
-Whoever copies all goes by their ids: what is merged or written meanwhile has a later one, so
-nothing is missed, and what comes twice is known when it is taken.
+A full copy proceeds by chunk id. Chunks that are merged or written meanwhile get higher ids, so no
+row is missed, and the receiver drops duplicates.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cluster.history.schema import transaction
 from cluster.history.store import Store
 from cluster.history.transfer.exchange import insert_new
 
-BYTES_MAX = 4 << 20  # at once; a single chunk may be larger
+BYTES_MAX = 4 << 20  # per batch; a single chunk may be larger
 
 
 class Copy(msgspec.Struct, array_like=True, frozen=True):
@@ -26,7 +26,8 @@ class Copy(msgspec.Struct, array_like=True, frozen=True):
     blob: bytes
 
     def rows(self) -> Chunk:
-        """Raises zlib.error, MsgspecError or ValueError for a damaged one."""
+        """Decodes and checks the chunk. Raises zlib.error, MsgspecError or ValueError if
+        damaged."""
         rows = Chunk.decode(self.form, self.blob)
         rows.check()
         return rows
@@ -37,8 +38,8 @@ decode_copy = msgspec.msgpack.Decoder(Copy).decode
 
 
 def copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes]]:
-    """The next chunks behind `after`, without jobs that a log entry after `index` finished, and the
-    id of the last one; None: there are no more. Raises HistoryError."""
+    """Returns a cursor (None at the end) and the next encoded chunks after chunk id `after`. Omits
+    jobs that finished after log entry `index`. Raises HistoryError."""
     found, size = list[bytes](), 0
     with store.moment():
         chunks = store.db.execute(
@@ -49,7 +50,7 @@ def copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes
             is_damaged = zlib.crc32(blob) != expected
             if is_damaged or last_index > index:
                 if is_damaged:
-                    store.forget()  # or it would not be read again, which raises
+                    store.forget()  # bypass the cache, so that the read below raises
                 rows = store.chunk(chunk_id)
                 copy = _part(rows, [at for at, i in enumerate(rows.indexes) if i <= index])
             if copy is not None:
@@ -61,8 +62,8 @@ def copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes
 
 
 def take_copy(store: Store, copy: Copy, rows: Chunk, wanted: Sequence[int]) -> int:
-    """Writes those of its jobs, by their position, that are not there already; returns how many.
-    Raises HistoryError."""
+    """Writes the rows at the positions `wanted` that the file does not have yet, and returns their
+    number. Raises HistoryError."""
     if len(wanted) < len(rows.ids):
         part = _part(rows, wanted)
         if part is None:
@@ -76,7 +77,7 @@ def take_copy(store: Store, copy: Copy, rows: Chunk, wanted: Sequence[int]) -> i
 
 
 def _part(rows: Chunk, positions: Sequence[int]) -> Copy | None:
-    """None without any."""
+    """Encodes the rows at `positions` as a new chunk; None if there are no positions."""
     if not positions:
         return None
     return Copy(*chunk.compressed(chunk.encode(chunk.thinned(rows, positions), len(positions))))

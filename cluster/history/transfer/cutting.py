@@ -1,8 +1,7 @@
-"""Cuts a piece out of this node's history: what comes next in the order of the log.
+"""Builds a `Piece` for a peer: the next rows of this node's history in log order.
 
-The file has no such order: a chunk holds neighbours by id that ended within the same moment. So the
-chunks that reach into the next entries are taken apart, and their rows sorted. `span_max`, how many
-entries any chunk reaches over, bounds where such chunks can be.
+Chunks are ordered by job id, so the chunks that overlap the next log entries are decoded and their
+rows sorted. `span_max`, the most entries that any chunk spans, limits the search for them.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.transfer.gaps import LogPlace
 from cluster.history.transfer.piece import BYTES_MAX, ROWS_MAX, Piece
 
-CHUNKS_MAX = 512  # are looked at to find how far a piece reaches
+CHUNKS_MAX = 512  # chunks examined to decide where a piece ends
 
 ReadChunk = Callable[[int], Chunk]
 Pick = tuple[int, int, int, int]  # index, job id, which chunk, position in it
@@ -26,11 +25,12 @@ Pick = tuple[int, int, int, int]  # index, job id, which chunk, position in it
 def cut(
     db: sqlite3.Connection, read_chunk: ReadChunk, start: LogPlace, last_index: int, since_ms: int
 ) -> Piece:
-    """The next rows behind `start`, at most up to the entry `last_index`, that finished at
-    `since_ms` or later. The caller has made sure that they are all here."""
+    """Returns a piece with the next rows after `start`, up to entry `last_index` at most, that
+    finished at or after `since_ms`. The caller must ensure that this range has no gap."""
     span_max, pruned_ms = db.execute("SELECT span_max, pruned_ms FROM progress").fetchone()
     reach = _reach(db, start, last_index, since_ms, span_max)
-    first_index = start.entry + bool(start.after_id)  # what was begun came with its events
+    # a partly sent entry's events were already sent
+    first_index = start.entry + bool(start.after_id)
     reach, events = schedule_runs.events_between(db, first_index, reach, since_ms)
     found = db.execute(
         "SELECT id FROM chunk WHERE last_index BETWEEN ? AND ? AND first_index <= ?"
@@ -57,7 +57,7 @@ def cut(
 def _reach(
     db: sqlite3.Connection, start: LogPlace, last_index: int, since_ms: int, span_max: int
 ) -> int:
-    """The entry up to which chunks hold enough rows for a piece, if not more."""
+    """Returns the log entry up to which the chunks hold at least enough rows for one piece."""
     found = db.execute(
         "SELECT last_index, jobs, length(rows) FROM chunk WHERE last_index BETWEEN ? AND ?"
         " AND first_index <= ? AND finished_ms >= ? ORDER BY last_index LIMIT ?",
@@ -85,7 +85,7 @@ def _picks(
 def _fitting(
     chunks: Sequence[Chunk], rows: Sequence[Pick], step_bytes: Mapping[int, int]
 ) -> Sequence[Pick]:
-    """As many as fit into one piece; one at least, if there are any."""
+    """Returns the leading rows that fit into one piece, and at least one if there are any."""
     size_bytes = 0
     for taken, (_, job_id, number, position) in enumerate(rows[:ROWS_MAX]):
         payload, output, text = (
@@ -98,14 +98,14 @@ def _fitting(
 
 
 def _packed(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Iterator[tuple[int, bytes]]:
-    """The rows as chunks of one band each, in which no job is twice."""
-    lots: dict[tuple[int, int], list[Pick]] = {}
+    """Encodes the rows as chunks, each with one band and no duplicate job id."""
+    groups: dict[tuple[int, int], list[Pick]] = {}
     times: dict[int, int] = {}
     for row in rows:
         job_id = row[1]
         times[job_id] = times.get(job_id, 0) + 1
-        lots.setdefault((job_id >> BAND_BITS, times[job_id]), []).append(row)
-    for lot in lots.values():
-        lot.sort(key=lambda row: row[1])
-        values = gathered([(chunks[number], position) for _, _, number, position in lot])
-        yield chunk.compressed(chunk.encode(values, len(lot)))
+        groups.setdefault((job_id >> BAND_BITS, times[job_id]), []).append(row)
+    for group in groups.values():
+        group.sort(key=lambda row: row[1])
+        values = gathered([(chunks[number], position) for _, _, number, position in group])
+        yield chunk.compressed(chunk.encode(values, len(group)))

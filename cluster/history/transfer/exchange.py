@@ -1,8 +1,8 @@
-"""Hands history to peers and takes theirs in, in a thread of its own.
+"""Serves history to peers and stores history from peers, in a dedicated thread.
 
-What is given is complete or refused: a stretch that this node lacks itself is never given as if
-nothing had happened in it. What is taken in is written with the gap that it closes, in one
-transaction, so a crash neither loses a piece nor writes one twice.
+A node refuses a log range that it is missing itself, so a gap is never mistaken for a range without
+jobs. A received piece is written in the transaction that shrinks its gap, so a crash neither loses
+nor duplicates it.
 """
 
 from __future__ import annotations
@@ -34,25 +34,26 @@ from cluster.history.transfer.missing import MissingHistory
 from cluster.history.transfer.piece import Piece, PieceError, Seal
 
 CACHE_BYTES = 8 << 20  # pieces are read once, one after the other
-RENEW_EVERY_S = 10.0  # a disk that fails for good is not tried for each reader
-OFFERS_MAX = 2  # wait or run at the same time; peers have time
+RENEW_EVERY_S = 10.0  # limits recovery attempts on a disk that keeps failing
+OFFERS_MAX = 2  # concurrent requests from peers; further ones must retry
 
 log = logging.getLogger("quorate.history")
 
 T = TypeVar("T")
-Checked = list[tuple[int, bytes, Chunk]]  # form, blob, and what is in it
+Checked = list[tuple[int, bytes, Chunk]]  # format, blob and decoded chunk
 
 
 class LackingError(HistoryError):
-    """This node cannot give what was asked for: it lacks it itself."""
+    """This node cannot serve the requested range, because the range is missing here too."""
 
 
 class BusyError(HistoryError):
-    """Not now; the same question will be answered later."""
+    """This node is serving too many history requests. The peer should retry later."""
 
 
 class Taken(NamedTuple):
-    """What became of a piece: where the next one begins, what was new in it, what still lacks."""
+    """The result of storing a piece: where the next piece starts, the numbers of new rows and of
+    events, and the remaining gaps."""
 
     end: LogPlace
     rows: int
@@ -61,16 +62,16 @@ class Taken(NamedTuple):
 
 
 class Exchange:
-    """One per history. All methods are called from one event loop."""
+    """Transfers and repairs one history. Call all methods from one event loop."""
 
     def __init__(
         self, path: Path, writer: Store, lacks: MissingHistory, on_gap: Callable[[], None]
     ) -> None:
-        """What it reads for peers it reads on a connection of its own; it writes on `writer`.
-        `on_gap` is called when something begins to lack because it is damaged."""
+        """Reads use a separate connection, and writes use `writer`. `on_gap` is called when damage
+        causes a new gap."""
         self._path = path
         self._writer = writer
-        self._lacks = lacks
+        self._missing = lacks
         self._on_gap = on_gap
         self._unrepaired = damage.Unrepaired()
         self._store: Store | None = None
@@ -85,15 +86,16 @@ class Exchange:
         )
 
     async def standing(self) -> Standing:
-        """How far the file has come: what peers may ask it for."""
+        """Returns the file's progress and gaps, which determine what peers can request."""
         return await self.mended(lambda: self._run(lambda store: store.standing()))
 
     async def offer(self, seal: Seal, start: LogPlace, last_index: int, since_ms: int) -> bytes:
-        """The next piece behind `start`, sealed.
+        """Returns the next piece after `start`, encoded and checksummed.
 
-        Raises LackingError, BusyError, or HistoryError when the file cannot be read."""
+        Raises LackingError, BusyError, or HistoryError when the file cannot be read.
+        """
         if self._offers >= OFFERS_MAX:
-            raise BusyError("others are being given history")
+            raise BusyError("this node is busy sending history to other nodes; try again later")
         self._offers += 1
         try:
             rows, sealed = await self.mended(
@@ -105,27 +107,29 @@ class Exchange:
         return sealed
 
     async def take(self, seal: Seal, start: LogPlace, sealed: bytes) -> Taken:
-        """Writes a piece that closes a part of a gap, from `start` on.
+        """Stores a piece that fills part of a gap from `start` on.
 
-        Raises PieceError if it is not what was asked for, HistoryError if it cannot be written."""
-        pending = self._lacks.pending()
+        Raises PieceError if it is not the requested piece, and HistoryError if it cannot be
+        written.
+        """
+        pending = self._missing.pending()
         taken = await self.mended(lambda: self._in_thread(lambda: self._take(seal, start, sealed)))
-        self._lacks.learn(taken.gaps, pending)
+        self._missing.learn(taken.gaps, pending)
         self.counts["rows_fetched"] += taken.rows
         self.counts["bytes_fetched"] += len(sealed)
         return taken
 
     async def forget_expired(self, since_ms: int) -> None:
-        """Where nothing would be kept, nothing is lacking."""
-        expired = [gap for gap in self._lacks.gaps if gap.until_ms < since_ms]
+        """Drops the gaps whose jobs all finished before the retention cutoff `since_ms`."""
+        expired = [gap for gap in self._missing.gaps if gap.until_ms < since_ms]
         if expired:
-            pending = [gap for gap in self._lacks.pending() if gap not in expired]
-            self._lacks.learn(await self._change(lambda store: _drop(store, expired)), pending)
+            pending = [gap for gap in self._missing.pending() if gap not in expired]
+            self._missing.learn(await self._change(lambda store: _drop(store, expired)), pending)
 
     async def mended(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """What `attempt` reads, without the damaged chunks that it comes across: they are set aside
-        and their rows are lacking from then on; so with a whole file that cannot be read any more.
-        Raises HistoryError for what cannot be mended."""
+        """Runs `attempt` and retries it after repairing damage. A damaged chunk or an unreadable
+        file is set aside, and its rows become a gap. Raises HistoryError if repair is
+        impossible."""
         while True:
             renewals = self._renewals
             try:
@@ -143,7 +147,8 @@ class Exchange:
                 raise
 
     async def _renew(self) -> bool:
-        """Whether the file can be read again. Many may ask at once."""
+        """Reopens or replaces the file and returns whether that worked. Concurrent callers share
+        one attempt."""
         now_s = asyncio.get_running_loop().time()
         if self._renewing is None or self._renewing.done():
             if now_s - self._renewed_s < RENEW_EVERY_S:
@@ -153,11 +158,11 @@ class Exchange:
         return await asyncio.shield(self._renewing)
 
     async def _renew_once(self) -> bool:
-        pending = self._lacks.pending()
+        pending = self._missing.pending()
 
         def work() -> Standing:
             readers = [*self.readers, *filter(None, [self._store])]
-            last, now_ms = lambda: self._lacks.complete_to, round(time.time() * 1000)
+            last, now_ms = lambda: self._missing.complete_to, round(time.time() * 1000)
             return renew(self._path, readers, self._writer, last, now_ms)
 
         try:
@@ -166,30 +171,30 @@ class Exchange:
             log.error("%s", error)
             return False
         self._renewals += 1
-        self._lacks.learn(standing.gaps, pending)
+        self._missing.learn(standing.gaps, pending)
         self._on_gap()
         return True
 
     async def _set_aside(self, chunk_id: int) -> None:
-        pending = self._lacks.pending()
+        pending = self._missing.pending()
 
         def take_out(store: Store) -> list[Gap]:
             damage.take_out(store.db, self._path, chunk_id)
             return gaps.read(store.db)
 
-        self._lacks.learn(await self._change(take_out), pending)
+        self._missing.learn(await self._change(take_out), pending)
         self.counts["chunks_damaged"] += 1
         self._on_gap()
 
     def close(self) -> None:
-        """Waits for what is under way; for any thread."""
+        """Waits for running work and closes the read connection. Safe from any thread."""
         self._thread.shutdown()
         if self._store is not None:
             self._store.close()
             self._store = None
 
     async def _run(self, work: Callable[[Store], T]) -> T:
-        """Reads. Nobody else uses that connection but in this thread."""
+        """Runs `work` on the read connection, which only the exchange thread uses."""
         return await self._in_thread(lambda: self._guarded(work, self._reader()))
 
     async def _change(self, work: Callable[[Store], T]) -> T:
@@ -208,7 +213,7 @@ class Exchange:
         return self._store
 
     def _guarded(self, work: Callable[[Store], T], store: Store) -> T:
-        """With SQLite's errors translated."""
+        """Runs `work`, converting SQLite errors to HistoryError."""
         try:
             return work(store)
         except sqlite3.Error as error:
@@ -237,7 +242,9 @@ class Exchange:
 def _opened(seal: Seal, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:
     piece = seal.open(sealed)
     if piece.start != start or piece.end <= start:
-        raise PieceError("a piece of history is of another place in the log")
+        raise PieceError(
+            "the received piece of history is for another place in the log than was requested"
+        )
     return piece, [(form, blob, _checked(form, blob, piece)) for form, blob in piece.chunks]
 
 
@@ -245,7 +252,8 @@ def _write(store: Store, piece: Piece, chunks: Checked) -> Taken:
     start = piece.start
     rows = 0
     try:
-        # A history that says it is complete is relied on: the member that gave it may go.
+        # Sync the last piece. Once this history reports that it is complete, the sender may be
+        # removed.
         is_last = _is_last(store.db, start, piece.end)
         with transaction(store.db, durable=is_last):
             _close(store.db, start, piece.end)
@@ -261,27 +269,30 @@ def _write(store: Store, piece: Piece, chunks: Checked) -> Taken:
                 merging.begin_anew(store.db)
             left = gaps.read(store.db)
     except BaseException:
-        store.forget()  # the ids of its chunks will be given again
+        store.forget()  # the rolled-back chunk ids will be reused
         raise
     return Taken(piece.end, rows, len(piece.events), left)
 
 
 def _is_last(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> bool:
-    """Whether nothing lacks any more once this stretch is there."""
+    """Whether the range from `start` to `end` fills the last gap."""
     return not any(gaps.subtract(gap, start, end) for gap in gaps.read(db))
 
 
 def _close(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> None:
-    """Takes a stretch out of the gap in which it lies."""
+    """Removes a range from the gap that contains it. Raises HistoryError if no gap does."""
     for gap in gaps.read(db):
         if gap.start <= start and end <= LogPlace(gap.last_index + 1):
             gaps.replace(db, gap, gaps.subtract(gap, start, end))
             return
-    raise HistoryError(f"nothing is lacking at log entry {start.entry}, or it is not written yet")
+    raise HistoryError(
+        f"nothing is lacking at log entry {start.entry}, or the gap is not yet recorded in "
+        "the history file"
+    )
 
 
 def _checked(form: int, blob: bytes, piece: Piece) -> Chunk:
-    """A chunk of a piece, taken apart. Raises PieceError if it could not be read later on."""
+    """Decodes and validates a chunk of a piece. Raises PieceError if it is invalid."""
     try:
         rows = Chunk.decode(form, blob)
         ids = rows.ids
@@ -291,16 +302,18 @@ def _checked(form: int, blob: bytes, piece: Piece) -> Chunk:
         for position in range(len(ids)):
             rows.row(position)
     except (zlib.error, msgspec.MsgspecError, ValueError, TypeError) as error:
-        raise PieceError(f"a piece of history cannot be taken apart: {error}") from error
+        raise PieceError(f"the received piece of history cannot be decoded: {error}") from error
     if len(bands) != 1 or any(low >= high for low, high in pairwise(ids)):
-        raise PieceError("a piece of history has jobs out of order")
+        raise PieceError("the received piece of history has jobs out of order")
     if not all(piece.start < place <= piece.end for place in places):
-        raise PieceError("a piece of history has rows of another place in the log")
+        raise PieceError(
+            "the received piece of history has rows from another place in the log than it declares"
+        )
     return rows
 
 
 def insert_new(store: Store, inserts: Inserts, form: int, blob: bytes, rows: Chunk) -> int:
-    """Writes what is not in the file already; returns how many rows that was."""
+    """Inserts the rows that the file does not have yet, and returns their number."""
     found = store.db.execute(
         "SELECT id FROM chunk WHERE band = ? AND last_index >= ? AND first_index <= ?",
         (rows.ids[0] >> BAND_BITS, min(rows.indexes), max(rows.indexes)),

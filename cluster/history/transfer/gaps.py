@@ -1,9 +1,9 @@
-"""What a history lacks: stretches of the log whose finished jobs never came by here.
+"""Gaps: ranges of log entries whose finished jobs are missing from this node's history.
 
-A node that starts from another one's snapshot never applies the entries before it. The stretch is
-recorded in the file together with the progress beyond it, and shrinks in the transactions that
-bring its rows. A place in the log is an entry and, within an entry, the id of a job: rows are
-handed on in this order, so that any peer can go on where another one stopped.
+A node that installs a snapshot never applies the entries before it. That range is recorded in
+the same transaction as the later progress, and shrinks in the transactions that write its rows.
+Rows are transferred in the order of (log entry, job id), so any peer can resume where another
+stopped.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ CREATE TABLE IF NOT EXISTS gap (
 
 
 class LogPlace(NamedTuple):
-    """Behind the job `after_id` of what the log entry finished; 0: before the first."""
+    """The position in a log entry just after job `after_id`; 0 is the start of the entry."""
 
     entry: int
     after_id: int = 0
 
 
 class Gap(NamedTuple):
-    """Everything behind `(first_index, after_id)` up to the entry `last_index`, all of it finished
-    at `until_ms` or before."""
+    """The missing rows after `(first_index, after_id)` through entry `last_index`. All of those
+    jobs finished at or before `until_ms`."""
 
     first_index: int
     after_id: int
@@ -44,12 +44,12 @@ class Gap(NamedTuple):
 
     @property
     def entries(self) -> tuple[int, int]:
-        """The first and the last entry of which something is lacking."""
+        """The first and the last log entry with missing rows."""
         return self.first_index, self.last_index
 
 
 def subtract(gap: Gap, start: LogPlace, end: LogPlace) -> list[Gap]:
-    """What is left of a gap when what lies behind `start`, up to `end`, is there."""
+    """Returns what remains of a gap once the rows after `start` through `end` are present."""
     left = []
     if start > gap.start:
         left.append(Gap(gap.first_index, gap.after_id, start.entry - 1, gap.until_ms))
@@ -59,7 +59,7 @@ def subtract(gap: Gap, start: LogPlace, end: LogPlace) -> list[Gap]:
 
 
 def within(gap: Gap, stretches: Iterable[tuple[int, int]]) -> Iterator[tuple[LogPlace, int]]:
-    """The parts of a gap that lie in the stretches (first, last), as (start, last index)."""
+    """Yields (start, last index) for each overlap of a gap with the (first, last) ranges."""
     for first, last in stretches:
         start = gap.start if first <= gap.first_index else LogPlace(first)
         end = min(last, gap.last_index)
@@ -68,7 +68,7 @@ def within(gap: Gap, stretches: Iterable[tuple[int, int]]) -> Iterator[tuple[Log
 
 
 def between(complete_to: int, lacking: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """The stretches (first, last) without what is lacking (first, last), as whole entries."""
+    """Yields the (first, last) ranges of entries up to `complete_to` that are not in `lacking`."""
     first = 1
     for begin, end in sorted(lacking):
         if first < begin:
@@ -81,7 +81,7 @@ def between(complete_to: int, lacking: Iterable[tuple[int, int]]) -> Iterator[tu
 def without(
     stretches: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]
 ) -> list[tuple[int, int]]:
-    """What is left of the stretches (first, last) when the others are taken out."""
+    """Subtracts the ranges `others` from `stretches`. All ranges are inclusive (first, last)."""
     left = sorted(stretches)
     for begin, end in others:
         parts = [
@@ -100,7 +100,8 @@ def read(db: sqlite3.Connection) -> list[Gap]:
 
 
 def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
-    """Within the open transaction; False, and nothing is changed, if the old one is not there."""
+    """Replaces a gap in the open transaction. Returns False and changes nothing if `old` is
+    absent."""
     found = db.execute(
         "DELETE FROM gap WHERE first_index = ? AND after_id = ? AND last_index = ?", old[:3]
     )
@@ -111,14 +112,14 @@ def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
 
 
 def add(db: sqlite3.Connection, new: Iterable[Gap]) -> None:
-    """Within the open transaction."""
+    """Adds gaps in the open transaction, merging those that overlap."""
     found = merged([*read(db), *new])
     db.execute("DELETE FROM gap")
     db.executemany("INSERT INTO gap VALUES (?, ?, ?, ?)", found)
 
 
 def merged(gaps: Iterable[Gap]) -> list[Gap]:
-    """The same gaps in the order of the log, none within another one."""
+    """Returns the gaps in log order, with overlapping gaps merged."""
     found: list[Gap] = []
     for gap in sorted(gaps):
         if not found or gap.first_index > found[-1].last_index:

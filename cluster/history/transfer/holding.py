@@ -1,6 +1,6 @@
-"""What a history can promise to have: only what no power failure takes from it any more.
+"""Reports which part of a history is durable, meaning that it would survive a power failure.
 
-Others rely on it. Before a member is removed, somebody else must hold what it holds.
+Before a member is removed, another member must durably hold the same history.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ FLUSH_S = 1.0
 
 
 class Holding(NamedTuple):
-    """On disk is what log entries up to `complete_to` finished, but for `gaps`, and perhaps without
-    what finished before `pruned_ms`."""
+    """The durable part of a history: jobs finished up to entry `complete_to`, except for `gaps` and
+    possibly jobs that finished before `pruned_ms`."""
 
     complete_to: int
     gaps: list[Gap]
@@ -26,8 +26,9 @@ class Holding(NamedTuple):
 
 
 async def holding(history: History, index: int) -> Holding:
-    """The last entries up to `index` included, unless the disk is full. Raises HistoryError."""
-    before = list(history.lacks)  # what is fetched while this waits may not be synced
+    """Flushes up to entry `index` and returns the durable part, which ends earlier if the flush
+    fails or times out. Raises HistoryError."""
+    before = list(history.lacks)  # rows fetched during the wait may not be synced
     with contextlib.suppress(HistoryError, TimeoutError):
         async with asyncio.timeout(FLUSH_S):
             await history.flushed(index)

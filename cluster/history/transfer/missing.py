@@ -1,8 +1,8 @@
-"""What this node's history lacks, as the event loop knows it; the file learns it a moment later.
+"""The event loop's in-memory view of the history's gaps, which is slightly ahead of the file.
 
-`complete_to` is how far the log has come by here; what was skipped on the way is a gap. Both go to
-the file in the transaction that brings the rows, so that after a crash the file tells how far it
-is to be trusted, and no further.
+`complete_to` is the last log entry that was applied or skipped, and skipped entries are gaps. Both
+are written in the same transaction as the rows, so after a crash the file never claims more than it
+holds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from cluster.history.transfer.gaps import Gap, merged
 
 
 class MissingHistory:
-    """Fed by the loop; `unwritten` moves to the writer's thread and comes back if that fails."""
+    """The current gaps. The writer thread moves new gaps from `unwritten` to `writing`, and back if
+    the write fails."""
 
     def __init__(self, standing: Standing) -> None:
         self.gaps = list(standing.gaps)
@@ -21,11 +22,12 @@ class MissingHistory:
         self.complete_to = standing.complete_to
 
     def came(self, entry: int) -> None:
-        """All that log entries up to this one finished is here, or on its way."""
+        """Records that the rows of all entries up to `entry` are written or buffered."""
         self.complete_to = max(self.complete_to, entry)
 
     def skip_to(self, entry: int, until_ms: int) -> bool:
-        """The entries up to this one will not come by here. False when they have been here."""
+        """Records a gap for the unapplied entries up to `entry`. Returns False if there are
+        none."""
         if entry <= self.complete_to:
             return False
         gap = Gap(self.complete_to + 1, 0, entry, until_ms)
@@ -35,9 +37,10 @@ class MissingHistory:
         return True
 
     def pending(self) -> list[Gap]:
-        """What the file may not know yet."""
+        """Returns the gaps that may not be in the file yet."""
         return [*self.writing, *self.unwritten]
 
     def learn(self, stored: list[Gap], pending_before: list[Gap]) -> None:
-        """`stored` is what the file said; `pending_before` what was pending before it was asked."""
+        """Updates the gaps from the file's `stored` gaps. `pending_before` is the result of
+        `pending` from before the file was read."""
         self.gaps = merged([*stored, *pending_before, *self.pending()])

@@ -1,9 +1,9 @@
-"""A piece of history on its way from one node to another: a stretch of the log under a seal.
+"""The message in which nodes transfer history, and its checksum.
 
-The stretch goes from one place in the log to another; what its entries finished is in the piece,
-all of it, in chunks as they will be stored. The seal is a digest over the content and the cluster's
-id, keyed with the cluster's secret if there is one, so that neither a damaged nor a foreign piece
-is ever written. Rows older than the receiver keeps are left out.
+A piece holds all jobs that finished in a range of the log, encoded as chunks, except for those
+beyond the receiver's retention period. The seal is a digest of the content and the cluster id,
+keyed with the cluster's secret if there is one. It keeps damaged pieces and pieces from other
+clusters out of the file.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ PERSON = b"quorate-history"
 
 
 class PieceError(HistoryError):
-    """A piece is not what it should be; nothing of it was written."""
+    """A received piece of history is invalid. None of it was written."""
 
 
 class Piece(msgspec.Struct, array_like=True, frozen=True):
-    """Rows behind the place (`index`, `after_id`) up to and including (`next_index`,
-    `next_after_id`). `chunks` are (form, blob); `kept_from_ms`: the sender may lack what finished
-    before. `steps` are those of the durable functions among the rows; earlier releases neither send
-    nor read them."""
+    """The history rows after (`index`, `after_id`) through (`next_index`, `next_after_id`).
+
+    `chunks` are (format, blob). The sender may have pruned jobs that finished before
+    `kept_from_ms`. `steps` are the step journals of the rows' durable functions, which earlier
+    releases neither send nor read.
+    """
 
     index: int
     after_id: int
@@ -56,7 +58,7 @@ _decode = msgspec.msgpack.Decoder(Piece).decode
 
 
 class Seal:
-    """Marks parcels of one cluster and knows them again."""
+    """Encodes pieces with a digest that is specific to one cluster, and verifies that digest."""
 
     def __init__(self, cluster_id: str, secret: str | None) -> None:
         key = hashlib.sha256(secret.encode()).digest() if secret else b""
@@ -69,14 +71,17 @@ class Seal:
         return self._of(content) + content
 
     def open(self, sealed: bytes) -> Piece:
-        """Raises PieceError for anything that `close` of another node did not make."""
+        """Verifies and decodes a piece. Raises PieceError unless a node of this cluster sealed
+        it."""
         content = memoryview(sealed)[SEAL_BYTES:]
         if self._of(content) != sealed[:SEAL_BYTES]:
-            raise PieceError("a piece of history arrived damaged, or is another cluster's")
+            raise PieceError("the received piece of history is damaged, or is another cluster's")
         try:
             return _decode(content)
         except msgspec.MsgspecError as error:
-            raise PieceError(f"a piece of history is not understood: {error}") from error
+            raise PieceError(
+                f"the received piece of history is not understood by this release: {error}"
+            ) from error
 
     def _of(self, content: bytes | memoryview) -> bytes:
         digest = self._digest.copy()
